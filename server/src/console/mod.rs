@@ -14,13 +14,13 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     require-trusted-types-for 'script'; trusted-types 'none'";
 
 macro_rules! embed {
-    ($($path:literal,)*) => {
-        &[$(($path, include_str!(concat!("assets", $path))),)*]
+    ($directory:literal: $($path:literal,)*) => {
+        &[$(($path, include_str!(concat!($directory, $path))),)*]
     };
 }
 
 /// Paths below `/ui`, with their contents.
-const ASSETS: &[(&str, &str)] = embed![
+const ASSETS: &[(&str, &str)] = embed!["assets":
     "/api/access.js",
     "/api/changes.js",
     "/api/cluster.js",
@@ -46,7 +46,6 @@ const ASSETS: &[(&str, &str)] = embed![
     "/lib/json.js",
     "/lib/keyboard.js",
     "/lib/kubernetes.js",
-    "/lib/metrics.js",
     "/lib/point.js",
     "/lib/protobuf.js",
     "/lib/ranges.js",
@@ -66,6 +65,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "/views/dialog.js",
     "/views/editor.js",
     "/views/feed.js",
+    "/views/findings.js",
     "/views/header.js",
     "/views/history.js",
     "/views/keys.js",
@@ -74,6 +74,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "/views/list.js",
     "/views/load.js",
     "/views/locks.js",
+    "/views/manual.js",
     "/views/pager.js",
     "/views/panel.js",
     "/views/space.js",
@@ -82,7 +83,25 @@ const ASSETS: &[(&str, &str)] = embed![
     "/views/undo.js",
     "/views/users.js",
     "/views/value.js",
-    "/views/findings.js",
+];
+
+/// The pages that findings cite, so that their links need neither the internet nor the source.
+/// `manual` is a symbolic link, which `cargo package` follows.
+const RUNBOOKS: &[(&str, &str)] = embed![".":
+    "/manual/backup.md",
+    "/manual/clustering.md",
+    "/manual/configuration.md",
+    "/manual/incidents.md",
+    "/manual/limits.md",
+    "/manual/load.md",
+    "/manual/membership.md",
+    "/manual/operations.md",
+    "/manual/production.md",
+    "/manual/quoratectl.md",
+    "/manual/releases.md",
+    "/manual/security.md",
+    "/manual/troubleshooting.md",
+    "/manual/undo.md",
 ];
 
 /// Serves the file at `path`, the part of the request path that follows `/ui`.
@@ -96,7 +115,8 @@ pub(crate) fn serve(head: &Parts, path: &[u8]) -> Reply {
         b"/" => b"/index.html",
         _ => path,
     };
-    let Some(&(name, content)) = ASSETS.iter().find(|(name, _)| name.as_bytes() == path) else {
+    let mut files = ASSETS.iter().chain(RUNBOOKS);
+    let Some(&(name, content)) = files.find(|(name, _)| name.as_bytes() == path) else {
         return reply::not_found();
     };
     let mut reply = reply::full(StatusCode::OK, content_type(name), content);
@@ -119,6 +139,7 @@ fn content_type(name: &str) -> HeaderValue {
         Some("css") => "text/css; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",
         Some("json") => "application/json",
+        Some("md") => "text/plain; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "application/octet-stream",
     })

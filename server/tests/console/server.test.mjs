@@ -1,6 +1,8 @@
 // The Cluster view, outages, and the flags that affect the console.
 
 import assert from 'node:assert/strict';
+import { readFile, readdir } from 'node:fs/promises';
+import { join } from 'node:path';
 import { eventually } from './cluster.mjs';
 import { assertValue, scenario } from './fixture.mjs';
 
@@ -50,6 +52,29 @@ scenario('shows whether a backup exists', async ({ db, ui }) => {
   await fetch(`${db.url}/admin/log?restorable-age=7200`, { method: 'PUT' });
   await ui.sees('Continuous', ui.region('Backup'));
   await ui.sees('2 h ago, and nothing newer');
+});
+
+scenario('opens every runbook that a finding can cite', async ({ page, ui }) => {
+  await ui.open('cluster');
+  const finding = ui.region('Findings').getByRole('listitem').filter({ hasText: 'backup: ' });
+  await finding.locator('summary').click();
+  await ui.sees('Fix: run `quoratectl backup run', finding);
+  await finding.getByRole('link', { name: 'Runbook' }).click();
+  await page.getByRole('heading', { name: 'Continuous backup', exact: true }).waitFor();
+
+  const directory = join(import.meta.dirname, '../../src/admin/findings');
+  const files = (await readdir(directory, { recursive: true })).filter(it => it.endsWith('.rs'));
+  const sources = await Promise.all(files.map(it => readFile(join(directory, it), 'utf8')));
+  const runbooks = new Set(sources.join().match(/(?<=docs\/)[\w-]+\.md(#[\w-]+)?/g));
+  assert.ok(runbooks.size > 20);
+  for (const runbook of runbooks) {
+    await ui.open(`manual?key=${encodeURIComponent(runbook)}`);
+    const anchor = runbook.split('#')[1];
+    await page.locator(anchor ? `[id="manual-${anchor}"]` : '.manual > p').first().waitFor();
+    assert.doesNotMatch(await page.innerText('main'), /```|\]\(|<details>|\|---/, runbook);
+  }
+  await ui.open('manual?key=../../new');
+  await ui.sees('This page is not available here');
 });
 
 scenario('shows refused writes as an outage', async ({ page, db, ui }) => {
@@ -107,11 +132,10 @@ scenario('explains that keys need the JSON gateway', async ({ db, ui }) => {
   await ui.sees(db.name, ui.region('Leader'));
 }, { flags: ['--enable-grpc-gateway=false'] });
 
-scenario('works through a proxy, without claiming health', async ({ page, db, startProxy, ui }) => {
+scenario('works through a proxy', async ({ page, db, startProxy, ui }) => {
   await ui.open('cluster', await startProxy('readonly'));
-  await ui.sees('A proxy hides the members’ metrics');
-  await ui.sees('Unknown', page.getByRole('row', { name: 'Leader' }));
-  assert.doesNotMatch(await page.innerText('body'), /Healthy|No quota|Request rate/);
+  await ui.sees('Healthy', page.getByRole('row', { name: 'Leader' }));
+  await ui.region('Request rate').waitFor();
   async function create() {
     await page.getByRole('link', { name: 'Keys' }).click();
     await ui.button('New key').click();

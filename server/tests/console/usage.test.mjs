@@ -2,13 +2,16 @@
 
 import assert from 'node:assert/strict';
 import { enableAuth, signIn } from './accounts.mjs';
-import { MARKUP, scenario } from './fixture.mjs';
+import { MARKUP, becomes, scenario } from './fixture.mjs';
 
 scenario('shows what fills and loads a member, as text', async ({ page, db, ui }) => {
   await db.put('/app/large/key', 'x'.repeat(300_000));
   await db.put(`/app/${MARKUP}\n/key`, 'x'.repeat(100_000));
   await fetch(`${db.url}/version`, { headers: { 'User-Agent': '<b>bold</b>' } });
   await ui.open('space');
+  const boxes = ui.region('Treemap').locator('.box .box');
+  const colors = () => boxes.evaluateAll(all => all.map(it => getComputedStyle(it).background));
+  await becomes(async () => new Set(await colors()).size, 2);
   await ui.region('Treemap').getByRole('link', { name: '/app/ 391 KiB' }).click();
   await ui.region('Treemap').getByRole('link', { name: MARKUP }).click();
   await ui.sees('97.8 KiB in 1 key');

@@ -16,6 +16,7 @@ import { keysView } from './views/keys.js';
 import { leasesView } from './views/leases.js';
 import { loadView } from './views/load.js';
 import { locksView } from './views/locks.js';
+import { manualView } from './views/manual.js';
 import { spaceView } from './views/space.js';
 import { rolesView, usersView } from './views/users.js';
 
@@ -39,6 +40,7 @@ let unavailable = ['Connecting…', 'Waiting for the member.'];
 /** @param {string} name @param {AbortSignal} signal @returns {View} */
 function createView(name, signal) {
   if (name === 'cluster') return clusterView(monitor, signal);
+  if (name === 'manual') return manualView(signal);
   if (unavailable) return { element: h('div', 'card', emptyState(...unavailable)) };
   if (access.state === 'signed-out') {
     const prompt = emptyState('Authentication is on', `Sign in to see ${name}.`,

@@ -26,11 +26,18 @@ export interface WatchResponse {
   events?: { kv: KeyValue }[];
 }
 
-export interface Member {
+type MemberFigure = 'lag' | 'term' | 'applied' | 'uptimeSeconds' | 'recentElections'
+  | 'leaderPriority' | 'diskFreeBytes' | 'diskTotalBytes' | 'oldestDiskOperationSeconds'
+  | 'memoryBytes' | 'keys' | 'liveBytes' | 'quotaBytes' | 'continuousBackupAgeSeconds'
+  | 'snapshotAgeSeconds';
+
+export interface Member extends Partial<Record<MemberFigure, number | null>> {
   id: string;
-  name?: string;
-  clientURLs?: string[];
-  isLearner?: boolean;
+  name: string;
+  isLearner: boolean;
+  error?: string;
+  version?: string;
+  leader?: string | null;
 }
 
 export interface Responses {
@@ -75,21 +82,20 @@ export interface V2Node {
   nodes?: V2Node[];
 }
 
-export interface AdminStatus {
-  dataBytes: number;
-}
-
 export interface Finding {
   check: string;
   severity: 'ok' | 'unknown' | 'warning' | 'failure';
   message: string;
   fix?: string;
   runbook?: string;
+  member?: string;
   unhealthy: boolean;
 }
 
 export interface Health {
+  id: string;
   leader: string | null;
+  members: Member[];
   findings: Finding[];
 }
 
@@ -111,7 +117,7 @@ export type LimitField = 'bytes' | 'keys' | 'callsPerSecond' | 'bytesPerSecond';
 export type LimitUse = `used${Capitalize<LimitField>}`;
 
 export type Limit = Record<LimitField | LimitUse, number | null>
-  & { prefix?: string; user?: string; waiting: number; refused: number };
+  & { id: number; prefix?: string; user?: string; waiting: number; refused: number };
 
 export interface Space {
   limits: Limit[];
@@ -122,15 +128,23 @@ export interface Space {
 }
 
 export type LoadColumn = 'calls' | 'receivedBytes' | 'sentBytes' | 'meanMs' | 'maxMs' | 'watches'
-  | 'events' | 'lagRevisions' | 'stalledSeconds' | 'leases' | 'memoryBytes' | 'refused';
+  | 'events' | 'lagRevisions' | 'stalledSeconds' | 'leases' | 'leasesHeld' | 'memoryBytes'
+  | 'refused';
 
-export type LoadRow = Record<LoadColumn, number | null>
+/** `meanMs`, `maxMs` and `leasesHeld` may be `null` or missing, which counts as 0. */
+export type LoadRow = Record<LoadColumn | 'load', number>
   & Partial<Record<'user' | 'address' | 'library' | 'method' | 'key', string>>;
 
 export type Load = Record<'clients' | 'prefixes' | 'methods' | 'requests', LoadRow[]>
-  & { refusals: Record<string, number>; limits: Limit[] };
+  & { refusals: Record<string, number>; limits: Limit[]; summary: { total: LoadRow } };
+
+export type MemberLoad = { id: string; name: string; report?: Load; error?: string };
+
+export type Point = Record<'ago' | 'v2' | 'v3' | 'delayed', number>
+  & Record<'p50' | 'p99', number | null>;
 
 export interface Traffic {
-  points: ({ ago: number } & Record<'v2' | 'v3' | 'p50' | 'p99', number | null>)[];
+  points: Point[];
+  members?: { id: string; name: string; points: Point[] }[];
   missing: string[];
 }

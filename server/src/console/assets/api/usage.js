@@ -1,9 +1,9 @@
-// What fills the store, who loads this member, and the limits on both. Names in these responses
+// What fills the store, who loads the members, and the limits on both. Names in these responses
 // are already escaped.
 
 import { ApiError, adminRequest } from './gateway.js';
 
-/** @import { Load, Space, Subject } from './types.js' */
+/** @import { MemberLoad, Space, Subject } from './types.js' */
 
 /**
  * @param {string} route @param {Record<string, string | number | boolean>} parameters
@@ -24,8 +24,8 @@ async function call(route, parameters, init = {}) {
 export const readSpace = (prefix, depth, limit, history = false) =>
   call('du', { prefix: btoa(prefix), depth, limit, history });
 
-/** @param {number} seconds @returns {Promise<Load>} */
-export const readLoad = seconds => call('top', { seconds });
+/** @param {number} seconds @returns {Promise<{members: MemberLoad[]}>} */
+export const readLoad = seconds => call('top', { seconds, members: 'all' });
 
 /** `null` lifts a limit. @param {Subject} subject @param {Record<string, number | null>} limits */
 export const setLimit = (subject, limits) =>

@@ -16,6 +16,6 @@ export const link = (view, key, isDirectory = false) =>
 
 export function currentRoute() {
   const [, name, kind, key = ''] = /^#(\w+)(?:\?(key|dir)=(.*))?$/.exec(location.hash) ?? [];
-  const view = VIEWS.includes(name) ? name : 'cluster';
+  const view = [...VIEWS, 'manual'].includes(name) ? name : 'cluster';
   return { view, target: { key: percentDecode(key), isDirectory: kind === 'dir' } };
 }

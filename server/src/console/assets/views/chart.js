@@ -1,13 +1,34 @@
-// A line chart of recent traffic. The legend repeats the latest values as text.
+// Charts of recent traffic, with a line for each member. The legends repeat the latest values.
 
 import { h } from '../lib/dom.js';
 import { number } from '../lib/format.js';
 
-/** @typedef {import('../api/types.js').Traffic['points'][number]} Point */
+/** @import { Point, Traffic } from '../api/types.js' */
+/** @typedef {(point: Point) => number | null} Measure */
 
 /** Points that are more seconds apart are not connected. */
 const GAP_SECONDS = 10;
 const WINDOW_SECONDS = 600;
+const COLORS = 5;
+
+/** @param {Traffic} traffic */
+export function trafficCharts(traffic) {
+  /** @param {(keyof Point)[]} names @param {string} unit */
+  const totals = (names, unit) =>
+    names.map(name => `${name} ${latest(traffic.points, it => it[name], unit)}`).join(' · ');
+  return h('div', 'charts',
+    chart('Request rate', totals(['v2', 'v3', 'delayed'], '/s'), traffic, '/s',
+      it => it.v2 + it.v3 + it.delayed),
+    chart('Latency', totals(['p50', 'p99'], ' ms'), traffic, ' ms p99', it => it.p99),
+    traffic.points.some(it => it.delayed > 0)
+      && chart('Calls delayed by a limit', '', traffic, '/s', it => it.delayed));
+}
+
+/** @param {Point[]} points @param {Measure} measure @param {string} unit */
+function latest(points, measure, unit) {
+  const point = segments(points, measure).flat().findLast(it => it.ago <= GAP_SECONDS);
+  return point ? `${number(point.value)}${unit}` : '–';
+}
 
 /** @param {string} tag @param {Record<string, string>} attributes */
 function svg(tag, attributes) {
@@ -16,12 +37,13 @@ function svg(tag, attributes) {
   return element;
 }
 
-/** Splits a series at its gaps. @param {Point[]} points @param {keyof Point} name */
-function segments(points, name) {
+/** Splits a series at its gaps. @param {Point[]} points @param {Measure} measure */
+function segments(points, measure) {
   /** @type {{ago: number, value: number}[][]} */
   const runs = [];
   let previous = Infinity;
-  for (const { ago, [name]: value } of points) {
+  for (const point of points) {
+    const [ago, value] = [point.ago, measure(point)];
     if (value === null) continue;
     if (previous - ago > GAP_SECONDS) runs.push([]);
     runs.at(-1)?.push({ ago, value });
@@ -31,33 +53,31 @@ function segments(points, name) {
 }
 
 /**
- * @param {string} title @param {string} unit @param {Point[]} points @param {(keyof Point)[]} names
+ * @param {string} title @param {string} total @param {Traffic} traffic @param {string} unit
+ * @param {Measure} measure
  */
-export function chart(title, unit, points, names) {
-  const peak = Math.max(1, ...points.flatMap(point => names.map(name => point[name] || 0)));
+function chart(title, total, { points, members = [], missing }, unit, measure) {
+  const peak = Math.max(1, ...members.flatMap(it => it.points.map(point => measure(point) ?? 0)));
   const magnitude = 10 ** Math.floor(Math.log10(peak));
   const top = magnitude * ([2, 4, 6, 8].find(step => step * magnitude > peak) ?? 10);
   // The window grows, so that the first samples are already readable.
   const span = [60, 180].find(it => it >= (points.at(0)?.ago ?? 0)) ?? WINDOW_SECONDS;
   const plot = svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' });
   plot.append(svg('path', { class: 'grid', d: 'M0 0H100M0 50H100M0 100H100' }));
-  const legend = names.map((name, index) => {
-    const runs = segments(points, name);
-    for (const run of runs) {
+  const legend = members.filter(it => it.name).map((member, index) => {
+    const series = `series-${index % COLORS}`;
+    for (const run of segments(member.points, measure)) {
       const xy = run.map(it => [100 - 100 * it.ago / span, 100 - 100 * it.value / top]);
-      const line = `M${xy.join('L')}h0`;
-      plot.append(
-        svg('path', { class: `area series-${index}`, d: `${line}V100H${xy[0][0]}Z` }),
-        svg('path', { class: `line series-${index}`, d: line }));
+      plot.append(svg('path', { class: `line ${series}`, d: `M${xy.join('L')}h0` }));
     }
-    const latest = runs.flat().findLast(it => it.ago <= GAP_SECONDS);
-    const value = latest ? `${number(latest.value)}${unit}` : '–';
-    return h('span', `legend series-${index}`, `${name} `, h('strong', {}, value));
+    const value = missing.includes(member.id) ? 'unknown' : latest(member.points, measure, unit);
+    return h('span', `legend ${series}`, `${member.name} `, h('strong', {}, value));
   });
   return h('section', { className: 'card', ariaLabel: title },
-    h('header', {}, h('h2', {}, title), ...legend),
+    h('header', {}, h('h2', {}, title), h('span', 'muted', total)),
     h('div', { className: 'chart', ariaHidden: 'true' },
       h('div', 'y-axis', ...[top, top / 2, 0].map(value => h('span', {}, number(value)))),
       plot,
-      h('div', 'x-axis', h('span', {}, `${span / 60} min ago`), h('span', {}, 'now'))));
+      h('div', 'x-axis', h('span', {}, `${span / 60} min ago`), h('span', {}, 'now'))),
+    h('div', 'legends', ...legend));
 }

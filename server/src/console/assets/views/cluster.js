@@ -1,124 +1,106 @@
-// The Cluster view: summary, findings, charts and members.
+// The Cluster view: whether the cluster is healthy, its members, the findings and the charts.
 
-import { badge, emptyState, h, notice, patch } from '../lib/dom.js';
-import { duration, number, size } from '../lib/format.js';
-import { chart } from './chart.js';
-import { findingNotice, problems } from './findings.js';
+import { badge, emptyState, h, patch } from '../lib/dom.js';
+import { duration, number, plural, size } from '../lib/format.js';
+import { trafficCharts } from './chart.js';
+import { TONES, findingItem, memberState, problems, verdict } from './findings.js';
+import { table } from './panel.js';
 
 /** @import { Monitor, Snapshot } from '../api/cluster.js' */
+/** @import { Member } from '../api/types.js' */
 
 /** The backup process reports its age to the members no more precisely than this. */
 const BACKUP_REPORT_SECONDS = 60;
+
+const COLUMNS = [
+  'Member', 'Status', 'Role', 'Lag', 'Free disk', 'Memory', 'Uptime', 'Recent elections',
+  'Version', 'ID',
+];
 
 /**
  * @param {Monitor} monitor @param {AbortSignal} signal @returns {import('../lib/route.js').View}
  */
 export function clusterView(monitor, signal) {
-  const element = h('div', 'stack');
-  const [rows, footer] = [h('tbody'), h('div')];
-  const columns = ['Name', 'Role', 'Connection', 'Lag (entries)', 'Client URLs', 'ID'];
-  const members = h('section', 'card',
-    h('header', {}, h('h2', {}, 'Members')),
-    h('div', 'scroll', h('table', {},
-      h('thead', {}, h('tr', {}, ...columns.map(name => h('th', { scope: 'col' }, name)))), rows)),
-    footer);
+  const element = h('div', 'stack cluster');
+  const [heading, rows, list] = [h('header'), h('tbody'), h('ul', 'findings')];
+  const members = h('section', { className: 'card', ariaLabel: 'Members' },
+    heading, h('div', 'scroll', table(COLUMNS, rows)));
+  const findings = h('section', { className: 'card', ariaLabel: 'Findings' }, list);
+  const opened = new Map();
 
   function render() {
     const { snapshot } = monitor;
     if (!snapshot) return patch(element, emptyState('Connecting…', 'Waiting for the member.'));
-    const sorted = snapshot.members.toSorted((a, b) => (a.name ?? '').localeCompare(b.name ?? ''));
-    patch(rows, ...sorted.map(member => memberRow(snapshot, member)));
-    patch(footer, memberNote(snapshot));
-    const { points = [], missing = [] } = snapshot.traffic ?? {};
-    const omitted = sorted.filter(it => it.name && missing.includes(it.id)).map(it => it.name);
+    const { text, tone, title = text, cause } = verdict(monitor);
+    const serving = snapshot.members.find(it => it.id === snapshot.id)?.name;
+    heading.className = `verdict ${cause ? tone : 'good'}`;
+    patch(heading,
+      h('div', { role: 'status' },
+        h('h2', {}, title), h('p', {}, cause ?? `As collected by member ${serving}.`)),
+      ...summary(snapshot));
+    patch(rows, ...snapshot.members.map(member => memberRow(snapshot, member)));
+    patch(list, ...problems(snapshot).map(it => findingItem(it, opened)));
     element.classList.toggle('outdated', !monitor.isReachable);
-    patch(element,
-      snapshot.hasMetrics ? summary(snapshot) : notice('info',
-        h('strong', {}, 'A proxy hides the members’ metrics.'),
-        ' For lag, disk space and charts, open a member’s client URL below.'),
-      ...problems(snapshot).map(findingNotice),
-      snapshot.hasMetrics && h('div', 'charts',
-        chart('Request rate', '/s', points, ['v2', 'v3']),
-        chart('Latency', ' ms', points, ['p50', 'p99'])),
-      omitted.length > 0 && h('p', 'muted', `The charts lack ${omitted.join(', ')}.`),
-      members);
+    patch(element, members, list.hasChildNodes() && findings,
+      snapshot.traffic && trafficCharts(snapshot.traffic));
   }
   monitor.addEventListener('change', render, { signal });
   render();
   return { element };
 }
 
+/** @param {number | null | undefined} value */
+const known = (value, format = number) => (typeof value === 'number' ? format(value) : '–');
+
 /** @param {string} name @param {string} value @param {string} detail */
-const tile = (name, value, detail) => h('section', { className: 'card tile', ariaLabel: name },
-  h('h2', {}, name), h('strong', {}, value), h('span', 'muted', detail));
+const tile = (name, value, detail) => h('section', { className: 'tile', ariaLabel: name },
+  h('h3', {}, name), h('strong', {}, value), h('span', {}, detail));
 
 /** @param {Snapshot} snapshot */
-function summary({ leader, members, metrics, status }) {
-  /** @param {string} name */
-  const metric = (name, format = number) => {
-    const value = metrics.value(name);
-    return value === undefined ? '–' : format(value);
-  };
-  const quota = metrics.value('etcd_server_quota_backend_bytes') ?? 0;
-  const leaderName = members.find(member => member.id === leader)?.name ?? leader ?? 'None';
-  return h('div', 'tiles',
-    tile('Leader', leaderName, `Term ${metric('quorate_term')}`),
-    tile('Keys', metric('etcd_debugging_mvcc_keys_total'),
-      `Log index ${metric('etcd_server_proposals_applied_total')}`),
-    tile('Live data', metric('quorate_live_bytes', size),
-      quota > 0 ? `of a quota of ${size(quota)}` : 'No quota'),
-    tile('Free disk space', metric('quorate_disk_free_bytes', size),
-      status ? `This member uses ${size(status.dataBytes)}` : 'On this member'),
-    backupTile(metrics));
+function summary({ leader, members }) {
+  const [newest] = members.toSorted((a, b) => (b.applied ?? -1) - (a.applied ?? -1));
+  const { term, keys, applied, liveBytes, quotaBytes } = newest;
+  const leaderName = members.find(member => member.id === leader)?.name ?? 'None';
+  return [
+    tile('Leader', leaderName, `Term ${known(term)}`),
+    tile('Keys', known(keys), `Log index ${known(applied)}`),
+    tile('Live data', known(liveBytes, size), quotaBytes ? `of ${size(quotaBytes)}` : 'No quota'),
+    backupTile(members),
+  ];
 }
 
-/** @param {Snapshot['metrics']} metrics */
-function backupTile(metrics) {
-  // A continuous backup counts before a snapshot.
-  for (const kind of ['Continuous', 'Snapshot']) {
-    const age = metrics.value('quorate_backup_age_seconds', { kind: kind.toLowerCase() });
-    if (age === undefined) continue;
-    const isCurrent = kind === 'Continuous' && age < BACKUP_REPORT_SECONDS;
-    return tile('Backup', isCurrent ? 'Under a minute old' : `${duration(age)} old`, kind);
-  }
-  return tile('Backup', 'None', 'Known to this member');
+/** @param {Member[]} members */
+function backupTile(members) {
+  const continuous = Math.min(...members.map(it => it.continuousBackupAgeSeconds ?? Infinity));
+  const snapshot = Math.min(...members.map(it => it.snapshotAgeSeconds ?? Infinity));
+  if (continuous < BACKUP_REPORT_SECONDS) return tile('Backup', 'Under a minute old', 'Continuous');
+  if (continuous < Infinity) return tile('Backup', `${duration(continuous)} old`, 'Continuous');
+  if (snapshot < Infinity) return tile('Backup', `${duration(snapshot)} old`, 'Snapshot');
+  return tile('Backup', 'None', 'reported');
 }
 
-/** @param {Snapshot} snapshot @param {import('../api/types.js').Member} member */
-function peerState({ id: self, leader, metrics }, { id, name: peer = '' }) {
-  return {
-    isConnected: id === self || metrics.value('etcd_network_active_peers', { Remote: id }) !== 0,
-    lag: leader === self ? metrics.value('quorate_follower_lag_entries', { peer }) : undefined,
-  };
-}
-
-/** @param {Snapshot} snapshot @param {import('../api/types.js').Member} member */
-function memberRow(snapshot, { id, name, clientURLs, isLearner }) {
-  const { isConnected, lag } = peerState(snapshot, { id, name });
-  const isLeader = id === snapshot.leader;
-  let role = snapshot.leader && isConnected && name ? 'Follower' : 'Voter';
-  if (isLearner) role = 'Learner';
-  let connection = badge(id === snapshot.id ? 'This member' : 'Connected', 'good');
-  if (!isConnected) connection = badge('Unreachable', 'bad');
-  if (!snapshot.hasMetrics) connection = badge('Unknown');
-  if (!name) connection = badge('Not started', 'warn');
-  return h('tr', {},
-    h('th', { scope: 'row' }, name || '–'),
-    h('td', {}, isLeader ? badge('Leader', 'info') : badge(role)),
-    h('td', {}, connection),
-    h('td', {}, isLeader || lag === undefined ? '–' : number(lag)),
-    h('td', 'mono', ...(clientURLs ?? []).map(url => h('div', {}, consoleLink(url, url)))),
+/** @param {Snapshot} snapshot @param {Member} member */
+function memberRow(snapshot, member) {
+  const { id, leaderPriority, diskTotalBytes, oldestDiskOperationSeconds: stalled } = member;
+  const { text, tone } = memberState(snapshot, member);
+  const own = problems(snapshot).filter(it => it.member === id && it.severity !== 'unknown');
+  let role = snapshot.leader && !member.error ? 'Follower' : 'Voter';
+  if (member.isLearner) role = 'Learner';
+  /** @param {string} detail */
+  const note = detail => h('span', 'muted', ` ${detail}`);
+  return h('tr', tone === 'bad' ? 'bad' : '',
+    h('th', { scope: 'row' }, member.name || '–'),
+    h('td', { title: member.error ?? '' }, badge(text, tone), ' ', tone === 'good' && own.length > 0
+      && badge(plural(own.length, 'finding'), TONES[own[0].severity])),
+    h('td', {}, id === snapshot.leader ? badge('Leader', 'info') : role,
+      Boolean(leaderPriority) && note(`priority ${leaderPriority}`)),
+    h('td', { title: 'Log entries behind the leader' }, known(member.lag)),
+    h('td', {}, known(member.diskFreeBytes, size), ' ', stalled && stalled >= 2
+      ? badge(`stalled ${duration(stalled)}`, 'bad')
+      : Boolean(diskTotalBytes) && note(`of ${known(diskTotalBytes, size)}`)),
+    h('td', {}, known(member.memoryBytes, size)),
+    h('td', {}, known(member.uptimeSeconds, duration)),
+    h('td', {}, known(member.recentElections)),
+    h('td', 'muted', member.version ?? '–'),
     h('td', 'mono muted', id));
-}
-
-/** @param {string} url @param {string} text */
-const consoleLink = (url, text) =>
-  (/^https?:\/\//.test(url) ? h('a', { href: `${url}/ui/` }, text) : text);
-
-/** @param {Snapshot} snapshot */
-function memberNote({ id, leader, members, hasMetrics }) {
-  if (!members.length) return h('footer', {}, 'The member list is unavailable.');
-  const url = members.find(member => member.id === leader)?.clientURLs?.[0] ?? '';
-  return hasMetrics && leader !== null && leader !== id && h('footer', {},
-    'Only the leader measures lag. ', consoleLink(url, 'Open the leader’s console'));
 }

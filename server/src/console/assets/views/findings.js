@@ -1,19 +1,86 @@
-// Presents the findings of the member's health checks, which are those of `quoratectl doctor`.
+// Sums up and lists the findings of the health checks, which are those of `quoratectl doctor`.
 
-import { h, notice } from '../lib/dom.js';
+import { badge, h } from '../lib/dom.js';
+import { capitalize, plural } from '../lib/format.js';
+import { link } from '../lib/route.js';
 
-/** @import { Snapshot } from '../api/cluster.js' */
-/** @import { Finding } from '../api/types.js' */
+/** @import { Monitor, Snapshot } from '../api/cluster.js' */
+/** @import { Finding, Member } from '../api/types.js' */
 
-/** @type {Record<Finding['severity'], 'info' | 'warn' | 'bad'>} */
-const TONES = { ok: 'info', unknown: 'info', warning: 'warn', failure: 'bad' };
+export const TONES = { ok: 'good', unknown: '', warning: 'warn', failure: 'bad' };
 
 /** The findings other than `ok`, the most severe first. @param {Snapshot} snapshot */
-export const problems = ({ health }) => health?.findings.filter(it => it.severity !== 'ok') ?? [];
+export const problems = ({ findings }) => findings.filter(it => it.severity !== 'ok');
 
-/** @param {Finding} finding */
-export function findingNotice({ check, severity, message, fix, runbook }) {
-  const subject = severity === 'unknown' ? `${check} (unknown)` : check;
-  return notice(TONES[severity], h('strong', {}, `${subject}: ${message}.`),
-    ` Fix: ${fix}. See ${runbook}`);
+/** @param {Snapshot} snapshot @param {Member} member */
+export function memberState(snapshot, { id, name, error }) {
+  const found = problems(snapshot).filter(it => (it.member ?? id) === id);
+  const own = found.filter(it => it.member);
+  const cause = (own.find(it => it.unhealthy) ?? found.find(it => it.unhealthy))?.message;
+  if (!name) return { text: 'Not started', tone: 'warn', cause };
+  if (error && own[0]?.severity === 'failure') {
+    return { text: 'Unreachable', tone: 'bad', cause: `It is down or cut off; ${own[0].message}` };
+  }
+  if (error) return { text: 'Unknown', tone: '', cause: own[0]?.message };
+  return cause ? { text: 'Unhealthy', tone: 'bad', cause } : { text: 'Healthy', tone: 'good' };
+}
+
+/**
+ * `text` is for the badge, and `title` for the Cluster view. In an outage, the page's own requests
+ * may fail.
+ * @param {Monitor} monitor
+ * @returns {{text: string, tone?: string, title?: string, cause?: string, isOutage?: boolean}}
+ */
+export function verdict({ snapshot, isReachable }) {
+  if (!isReachable) {
+    const cause = 'This member is not responding, so the page shows its last known state. '
+      + 'Reconnecting…';
+    return { text: 'Disconnected', tone: 'bad', cause, isOutage: true };
+  }
+  if (!snapshot) return { text: 'Connecting' };
+  const { id, leader, members } = snapshot;
+  const serving = members.find(it => it.id === id);
+  // A member names a dead leader until its election timeout, but the health check makes a read.
+  if (!leader && serving?.leader === null) {
+    const cause = `${serving.name} has no leader. Writes fail and keys may be out of date until a `
+      + 'majority of the members is connected.';
+    return { text: 'No quorum', tone: 'bad', cause, isOutage: true };
+  }
+  const found = problems(snapshot);
+  const states = members.map(it => ({ name: it.name || it.id, ...memberState(snapshot, it) }));
+  const ailing = states.filter(it => it.tone !== 'good');
+  const worst = ailing.find(it => it.tone === 'bad') ?? ailing.at(0);
+  if (worst) {
+    const names = ailing.filter(it => it.text === worst.text).map(it => it.name);
+    const subject = names.length > 1 ? `Members ${names.join(', ')} are` : `Member ${names[0]} is`;
+    const healthy = members.length - ailing.length;
+    return {
+      text: healthy ? `${healthy} of ${members.length} healthy` : worst.text,
+      tone: found[0]?.severity === 'failure' ? 'bad' : worst.tone,
+      title: `${subject} ${worst.text.toLowerCase()}`,
+      cause: `${worst.cause ?? 'See the findings'}.`,
+      isOutage: found.some(it =>
+        it.unhealthy && it.severity === 'failure' && (it.member ?? id) === id),
+    };
+  }
+  const title = `${members.length > 1 ? `All ${members.length} members are` : 'The member is'} up`;
+  if (!found.length) return { text: 'Healthy', tone: 'good', title: `${title} and healthy` };
+  const [{ severity, message }] = found;
+  const text = plural(found.filter(it => it.severity === severity).length, severity);
+  return severity === 'failure'
+    ? { text, tone: 'bad', title: `${title}, but at risk`, cause: `${message}.` }
+    : { text, tone: TONES[severity], title: `${title} and healthy` };
+}
+
+/**
+ * A failure shows its fix at once.
+ * @param {Finding} finding @param {Map<string, boolean>} opened The user's choices, across polls.
+ */
+export function findingItem({ check, severity, member, message, fix, runbook = '' }, opened) {
+  const key = `${check} ${member} ${fix}`;
+  const details = h('details', { open: opened.get(key) ?? severity === 'failure' },
+    h('summary', {}, h('strong', {}, `${check}: `), message), h('p', 'muted', `Fix: ${fix}.`));
+  details.ontoggle = () => opened.set(key, details.open);
+  return h('li', {}, badge(capitalize(severity), TONES[severity]), details,
+    h('a', { href: link('manual', runbook.replace('docs/', '')) }, 'Runbook'));
 }

@@ -2,9 +2,9 @@
 
 import { access } from '../api/access.js';
 import { badge, button, h, notice, patch } from '../lib/dom.js';
-import { capitalize, plural } from '../lib/format.js';
+import { capitalize } from '../lib/format.js';
 import { VIEWS, currentRoute } from '../lib/route.js';
-import { problems } from './findings.js';
+import { verdict } from './findings.js';
 
 /** @import { Monitor } from '../api/cluster.js' */
 
@@ -23,12 +23,11 @@ export function pageHeader(monitor, signIn) {
       link.ariaCurrent = link.hash === `#${currentRoute().view}` ? 'page' : null;
       if (link.ariaCurrent) document.title = `${link.text} · quorate`;
     }
-    const { snapshot } = monitor;
-    const name = snapshot?.members.find(member => member.id === snapshot.id)?.name ?? snapshot?.id;
-    const { text, tone, advice } = health(monitor);
-    const member = snapshot && h('span', 'muted', `${name} · v${snapshot.version}`);
-    patch(state, member, badge(text, tone));
-    patch(banner, advice ? notice('bad', h('strong', {}, `${text}. `), advice) : null);
+    const { text, tone, cause, isOutage } = verdict(monitor);
+    patch(state, h('a', { href: '#cluster' }, badge(text, tone)));
+    // The Cluster view says this itself, once it has something to show.
+    const isShown = isOutage && !(currentRoute().view === 'cluster' && monitor.snapshot);
+    patch(banner, isShown && notice('bad', h('strong', {}, `${text}. `), cause));
     if (access.user) {
       // Reloading discards the credentials and everything that they loaded.
       patch(account, h('strong', {}, access.user), button('Sign out', () => location.reload()));
@@ -38,31 +37,6 @@ export function pageHeader(monitor, signIn) {
   }
   monitor.addEventListener('change', render);
   return { elements: [bar, banner], render };
-}
-
-/** @param {Monitor} monitor */
-function health({ snapshot, isReachable }) {
-  if (!isReachable) {
-    const advice = 'This member is not responding, so the page shows its last known state. '
-      + 'Reconnecting…';
-    return { text: 'Disconnected', tone: 'bad', advice };
-  }
-  if (!snapshot) return { text: 'Connecting' };
-  if (!snapshot.leader && !snapshot.namesLeader) {
-    const advice = 'This member has no leader. Writes fail and keys may be out of date until a '
-      + 'majority of the members is connected.';
-    return { text: 'No quorum', tone: 'bad', advice };
-  }
-  const found = problems(snapshot);
-  const outage = found.find(it => it.unhealthy && it.severity === 'failure');
-  if (outage) return { text: 'Unhealthy', tone: 'bad', advice: `${outage.message}.` };
-  for (const [severity, tone] of [['failure', 'bad'], ['warning', 'warn']]) {
-    const count = found.filter(it => it.severity === severity).length;
-    if (count) return { text: plural(count, severity), tone };
-  }
-  if (!snapshot.hasMetrics) return { text: 'Through a proxy' };
-  if (found.length || !snapshot.health) return { text: 'Health unknown' };
-  return { text: 'Healthy', tone: 'good' };
 }
 
 function themeButton() {

@@ -1,4 +1,4 @@
-// The Load view: this member's requests by client, prefix, method and key.
+// The Load view: all members' requests by client, prefix, method and key.
 
 import { readLoad } from '../api/usage.js';
 import { h, notice, patch } from '../lib/dom.js';
@@ -7,9 +7,13 @@ import { repeat } from '../lib/tasks.js';
 import { limitTable } from './limits.js';
 import { row, table } from './panel.js';
 
-/** @import { LoadColumn, LoadRow } from '../api/types.js' */
+/** @import { Limit, LoadColumn, LoadRow, MemberLoad } from '../api/types.js' */
+/** @typedef {LoadRow & {name: string, member?: string}} NamedRow */
 
 const ROWS_MAX = 10;
+
+/** The columns that show the highest value of any member, not the sum. */
+const PEAKS = ['maxMs', 'lagRevisions', 'stalledSeconds'];
 
 /** @param {number} value */
 const millis = value => `${number(value)} ms`;
@@ -20,6 +24,7 @@ const COLUMNS = [
   ['Mean', 'meanMs', millis], ['Max', 'maxMs', millis], ['Watches', 'watches', number],
   ['Events/s', 'events', number], ['Lag', 'lagRevisions', number],
   ['Stalled', 'stalledSeconds', duration], ['Leases/s', 'leases', number],
+  ['Leases held', 'leasesHeld', number],
   ['Memory', 'memoryBytes', size], ['Refused/s', 'refused', number],
 ];
 
@@ -28,31 +33,65 @@ export function loadView(signal) {
   const period = h('select', { ariaLabel: 'Period' },
     h('option', { value: '10' }, 'Last 10 seconds'), h('option', { value: '60' }, 'Last minute'),
     h('option', { value: '600' }, 'Last 10 minutes'));
-  const [errors, tables] = [h('div'), h('div', 'stack')];
+  const [errors, tables] = [h('div', 'stack'), h('div', 'stack')];
   const limits = h('div');
-  const refresh = repeat(() => readLoad(Number(period.value)).then(load => {
-    const refusals = Object.entries(load.refusals).map(([limit, count]) => `${count} by ${limit}`);
-    patch(errors, refusals.length > 0 && notice('warn', `Refused: ${refusals.join(', ')}.`));
-    patch(limits, limitTable(load.limits, refresh));
+  const refresh = repeat(() => readLoad(Number(period.value)).then(({ members }) => {
+    patch(errors, ...members.map(memberNotice));
+    const loads = members.flatMap(({ name, report }) => (report ? [{ name, ...report }] : []));
+    patch(limits, limitTable(mergeLimits(loads.flatMap(it => it.limits)), refresh));
+    /** @param {'clients' | 'prefixes' | 'requests' | 'methods'} list */
+    const merged = list => mergeRows(loads.flatMap(load =>
+      load[list].map(it => ({ ...it, name: rowName(it), member: load.name }))));
     patch(tables,
-      rowTable('Clients', load.clients), rowTable('Prefixes', load.prefixes),
-      rowTable('Requests', load.requests), rowTable('Methods', load.methods));
-  }, error => patch(errors, notice('warn', message(error)))), 2000, signal);
+      rowTable('Clients', merged('clients')), rowTable('Prefixes', merged('prefixes')),
+      rowTable('Requests', merged('requests')), rowTable('Methods', merged('methods')),
+      rowTable('Members', loads.map(({ name, summary }) => ({ ...summary.total, name }))));
+  }).catch(error => patch(errors, notice('warn', message(error)))), 2000, signal);
   period.onchange = refresh;
-  const scope = h('p', 'muted', 'The clients of this member. For those of all members, run ',
-    h('code', {}, 'quoratectl top'), '.');
+  const scope = h('p', 'muted', 'The clients of all members, the heaviest first.');
   return { element: h('div', 'stack', h('header', {}, scope, period), errors, limits, tables) };
 }
 
-/** Leaves out the columns that are empty. @param {string} title @param {LoadRow[]} all */
-function rowTable(title, all) {
-  const rows = all.slice(0, ROWS_MAX);
+/** @param {MemberLoad} member */
+function memberNotice({ id, name, error, report }) {
+  if (!report) return notice('warn', `The load of ${name || id} is unknown, because ${error}.`);
+  const refusals = Object.entries(report.refusals).map(([limit, count]) => `${count} by ${limit}`);
+  return refusals.length > 0 && notice('warn', `Refused on ${name}: ${refusals.join(', ')}.`);
+}
+
+/** A rate counts per member, so its use is the highest. @param {Limit[]} all */
+const mergeLimits = all => [...Map.groupBy(all, it => it.id).values()].map(parts => ({
+  ...parts[0],
+  usedCallsPerSecond: Math.max(...parts.map(it => it.usedCallsPerSecond ?? 0)),
+  usedBytesPerSecond: Math.max(...parts.map(it => it.usedBytesPerSecond ?? 0)),
+  waiting: parts.reduce((sum, it) => sum + it.waiting, 0),
+  refused: parts.reduce((sum, it) => sum + it.refused, 0),
+}));
+
+/** Adds up the rows that have the same name. @param {NamedRow[]} all */
+function mergeRows(all) {
+  const rows = [...Map.groupBy(all, it => it.name).values()].map(parts => {
+    /** @param {(row: NamedRow) => number} value */
+    const sum = value => parts.reduce((total, it) => total + value(it), 0);
+    const merged = { ...parts[0], member: parts.map(it => it.member).join(', ') };
+    for (const [, field] of COLUMNS) {
+      const peak = Math.max(...parts.map(it => it[field]));
+      merged[field] = PEAKS.includes(field) ? peak : sum(it => it[field] ?? 0);
+    }
+    const meanMs = sum(it => it.meanMs * it.calls) / merged.calls;
+    return { ...merged, meanMs, load: sum(it => it.load) };
+  });
+  return rows.sort((a, b) => b.load - a.load).slice(0, ROWS_MAX);
+}
+
+/** Leaves out the columns that are empty. @param {string} title @param {NamedRow[]} rows */
+function rowTable(title, rows) {
   const columns = COLUMNS.filter(([, field]) => rows.some(it => it[field]));
-  const body = rows.map(it => row(h('span', 'mono', rowName(it)),
+  const body = rows.map(it => row(h('span', 'mono', it.name), it.member,
     ...columns.map(([, field, format]) => (it[field] ? format(it[field]) : '–'))));
+  const names = ['Name', rows[0]?.member ? 'Members' : '', ...columns.map(([name]) => name)];
   return h('section', { className: 'card usage', ariaLabel: title },
-    h('header', {}, h('h2', {}, title)),
-    h('div', 'scroll', table(['Name', ...columns.map(([name]) => name)], h('tbody', {}, ...body))));
+    h('header', {}, h('h2', {}, title)), h('div', 'scroll', table(names, h('tbody', {}, ...body))));
 }
 
 /** @param {LoadRow} row */

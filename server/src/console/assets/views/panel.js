@@ -32,6 +32,6 @@ export const leaseLink = id => nameLink('leases', id.toString(16));
 /** @param {Child[]} cells */
 export const row = (...cells) => h('tr', {}, ...cells.map(cell => h('td', {}, cell)));
 
-/** @param {string[]} columns @param {HTMLElement} body */
+/** @param {Child[]} columns @param {HTMLElement} body */
 export const table = (columns, body) => h('table', 'boxed',
   h('thead', {}, h('tr', {}, ...columns.map(name => h('th', { scope: 'col' }, name)))), body);

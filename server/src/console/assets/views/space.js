@@ -91,7 +91,9 @@ function drawChildren({ prefix, count, bytes, children }, width, height) {
     const title = `${keyLabel(part.prefix)}: ${size(part.bytes)} in ${plural(part.count, 'key')}`;
     const href = link(part === rest ? 'keys' : 'space', part.prefix, true);
     const inner = part.children.length ? drawChildren(part, box.width, box.height) : [];
-    const element = h('div', part === rest ? 'box rest' : 'box',
+    // One color would say nothing about a prefix that holds most of the data, such as `/registry/`.
+    const kind = inner.length > 1 && part.bytes > bytes / 2 ? 'box frame' : 'box';
+    const element = h('div', part === rest ? 'box rest' : kind,
       h('a', { href, title }, h('span', 'name', name), ' ', size(part.bytes)),
       inner.length > 0 && h('div', {}, ...inner));
     const percent = (/** @type {number} */ share) => `${100 * share}%`;
