@@ -4,6 +4,7 @@
 //!
 //! A new cluster has the v2 index 2, so the first write gets index 3.
 
+mod all_members;
 mod auth;
 mod backup;
 mod bootstrap;
