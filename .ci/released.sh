@@ -11,7 +11,7 @@ internal=(backup client load usage v3)
 # The released benches and fuzz crates must compile, unedited, against today's libraries.
 gate_released_api() {
     mkdir "${scratch:?}/released"
-    cp -a Cargo.* README.md core runtime server sim "$scratch/released"
+    cp -a Cargo.* README.md core docs runtime server sim "$scratch/released"
     git archive "$release" benches fuzz | tar -xm -C "$scratch/released"
     cargo check --manifest-path "$scratch/released/Cargo.toml" --target-dir target \
         -p quorate-benches -p quorate-fuzz --all-targets
