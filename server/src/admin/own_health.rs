@@ -1,5 +1,5 @@
-//! A member's findings about itself, from a survey of its own status alone: `GET /admin/health`, and
-//! the metric `quorate_health` for the alerts.
+//! A member's findings about itself, from a survey of its own status alone: `GET /admin/health`,
+//! and the metric `quorate_health` for the alerts.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};

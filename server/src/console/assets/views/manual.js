@@ -48,7 +48,8 @@ function blocks(text, page) {
         .slice(1, -1).map(cell => h('span', {}, ...spans(cell.replaceAll('\\|', '|'), page))));
       return table(head, h('tbody', {}, ...body.map(cells => row(...cells))));
     }
-    return prose && h('p', marker ? 'item' : '', marker?.replace('-', '•'), ...spans(prose, page));
+    const bullet = marker?.replace('-', '•');
+    return prose && h('p', bullet ? 'item' : '', bullet, ...spans(prose, page));
   });
 }
 
