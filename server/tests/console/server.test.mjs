@@ -64,6 +64,7 @@ scenario('opens every runbook that a finding can cite', async ({ page, ui }) => 
 
   const directory = join(import.meta.dirname, '../../src/admin/findings');
   const files = (await readdir(directory, { recursive: true })).filter(it => it.endsWith('.rs'));
+  files.push('../../../dist/alerts.yaml');
   const sources = await Promise.all(files.map(it => readFile(join(directory, it), 'utf8')));
   const runbooks = new Set(sources.join().match(/(?<=docs\/)[\w-]+\.md(#[\w-]+)?/g));
   assert.ok(runbooks.size > 20);

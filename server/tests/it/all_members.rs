@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::support::cluster::{Cluster, write};
+use crate::support::cluster::{Cluster, write_via_member};
 use crate::support::v3::{connect, connect_as_user, enable_auth, put};
 
 const TOP: &str = "/admin/top?members=all&seconds=600";
@@ -116,24 +116,25 @@ async fn a_user_sees_no_more_than_on_the_other_member() {
     assert_eq!(column(&public, "error"), json!([null, null]));
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_member_with_a_hung_disk_responds() {
     let mut cluster = Cluster::new(3, FLAGS);
-    cluster.preload(2, "shim");
-    cluster.set_variable(2, "HUNG_DISK", cluster.path("hung"));
-    cluster.set_flags(0, vec!["--leader-priority=1".to_owned()]);
+    for index in 0..3 {
+        cluster.preload(index, "shim");
+        cluster.set_variable(index, "HUNG_DISK", cluster.path(&format!("hung{index}")));
+    }
     cluster.run_all();
-    let is_preferred = async || cluster.leader().await == 0;
-    cluster.eventually("m0 leads", is_preferred).await;
-    fs::write(cluster.path("hung"), "").expect("a file");
-    write(&cluster, "value").await;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    collect(&cluster, leader, TOP, json!([null, null, null])).await;
+    fs::write(cluster.path(&format!("hung{follower}")), "").expect("a file");
+    write_via_member(&cluster, leader, "value").await;
     let is_reported = async || {
-        let health = cluster.get(0, HEALTH).await.document();
-        health["members"][2]["oldestDiskOperationSeconds"].as_f64() >= Some(2.0)
+        let health = cluster.get(leader, HEALTH).await.document();
+        health["members"][follower]["oldestDiskOperationSeconds"].as_f64() >= Some(2.0)
     };
     cluster.eventually("the hung disk", is_reported).await;
-    for index in [0, 2] {
+    for index in [leader, follower] {
         collect(&cluster, index, TOP, json!([null, null, null])).await;
     }
 }
@@ -149,7 +150,7 @@ mod upgrade {
         let old = env::var_os("QUORATE_OLD_BINARY").expect("QUORATE_OLD_BINARY is set");
         cluster.set_program(2, Some(old.into()));
         cluster.run_all();
-        write(&cluster, "value").await;
+        write_via_member(&cluster, 0, "value").await;
         let errors = json!([null, null, "it runs a release before 0.4.0"]);
         collect(&cluster, 0, TOP, errors.clone()).await;
         let logged = cluster.log(0).len();
