@@ -6,7 +6,7 @@ use clap::Args;
 use futures_util::future::{join, join_all};
 use http::StatusCode;
 use quorate::admin::findings::{
-    Advice, Archive, Finding, Lag, RestoreTest, Severity, Survey, Timeline, assess,
+    Advice, Archive, Finding, Lag, RestoreTest, Severity, Survey, Timeline, advertised_urls, assess,
 };
 use quorate_backup::archive::{self, Location, Point, Restored};
 use quorate_backup::feed::{APPLIED, CURRENT_AT, Mark, now_ms, parse_position, position_text};
@@ -73,7 +73,10 @@ impl Doctor {
         // requests, and would look ready if it were probed afterwards.
         let (members, closed) = join(client.members(), closed_endpoints(client)).await;
         let (mut findings, mut survey) = match members {
-            Ok(members) => (Vec::new(), survey::complete(client, members).await?),
+            Ok(members) => {
+                let survey = survey::complete(client, members.clone()).await?;
+                (advertised_urls(&survey, &members), survey)
+            }
             Err(error) => {
                 let findings = examine_endpoints(client, &closed, &error).await;
                 (findings, Survey::default())

@@ -8,6 +8,7 @@ use http::StatusCode;
 use quorate::admin::findings::samples;
 pub(crate) use quorate::admin::findings::{Report, State, Survey};
 use quorate::admin::status::MemberStatus;
+use serde::Deserialize;
 
 use crate::client::{Client, Member, MemberList, Request, Response};
 use crate::error::{Error, Result, exit};
@@ -16,6 +17,9 @@ use crate::options::Options;
 /// The priorities are an extra, for which a member that is down must not delay a command for long.
 const PRIORITY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Longer than the 3 s that a member waits for the others.
+const COLLECTION_TIMEOUT: Duration = Duration::from_secs(4);
+
 pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Survey> {
     let advertised = members.iter().flat_map(|member| &member.client_urls);
     let advertised: BTreeSet<String> = advertised.cloned().collect();
@@ -23,6 +27,7 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
     let lists = join_all(urls.iter().map(|url| member_list(client, url)));
     let (survey, lists) = join(query_members(client, members, Depth::Health), lists).await;
     let mut survey = survey?;
+    query_shared_urls(client, &mut survey).await;
     // The default endpoints are two guesses at one member's port.
     let are_guessed = client.options().uses_default_endpoints();
     for (&url, list) in urls.iter().zip(&lists) {
@@ -61,6 +66,39 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
         (survey.reports).extend(more.into_iter().filter(|it| it.status().is_some()));
     }
     Ok(survey)
+}
+
+/// A member's entry in `/admin/status?members=all`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Collected {
+    status: Box<MemberStatus>,
+    not_ready: Option<String>,
+    metrics: std::result::Result<String, String>,
+}
+
+/// Requests to a URL that several members share reach any of them, so one member has to collect
+/// their reports. A member that it cannot reach, or that is too old, keeps its direct result.
+async fn query_shared_urls(client: &Client, survey: &mut Survey) {
+    let members = Vec::from_iter(survey.reports.iter().map(|it| it.member.clone()));
+    if !members.iter().any(|it| it.shares_url(&members)) {
+        return;
+    }
+    let request = status_request().query("members", "all");
+    let response = client.send(request.timeout(COLLECTION_TIMEOUT)).await;
+    let collected = response.and_then(|it| it.json::<Vec<Collected>>());
+    for it in collected.unwrap_or_default() {
+        let mut reports = survey.reports.iter_mut();
+        if let Some(report) = reports.find(|report| report.member.id == it.status.id)
+            && report.member.shares_url(&members)
+        {
+            report.state = State::Running {
+                status: it.status,
+                not_ready: it.not_ready,
+                metrics: it.metrics,
+            };
+        }
+    }
 }
 
 pub(crate) async fn statuses(client: &Client, members: Vec<Member>) -> Result<Survey> {

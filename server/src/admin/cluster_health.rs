@@ -1,8 +1,10 @@
 //! `GET /admin/health?members=all`: the findings about all members, and each one's main figures.
+//! `/admin/status?members=all` has their inputs, for a `doctor` that cannot choose its member.
 
 use std::time::Duration;
 
-use http::StatusCode;
+use http::request::Parts;
+use http::{Method, StatusCode};
 use quorate_runtime::Node;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -14,7 +16,7 @@ use super::health::ReadCheck;
 use super::history::uncached;
 use super::metrics::scrape;
 use super::own_health::{self, Audience, OwnSurvey};
-use super::status::MemberStatus;
+use super::status::{self, MemberStatus};
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -47,6 +49,7 @@ const METRIC_FIELDS: [(&str, &str); 6] = [
 
 /// What `doctor` would read from one member.
 #[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct Observation {
     status: Box<MemberStatus>,
     not_ready: Option<String>,
@@ -62,6 +65,23 @@ pub(super) async fn serve(app: &App, root: Option<Reader>) -> Result<Reply, Fail
     };
     let document = cached.get(assess_all(app.node.clone(), root)).await;
     let document = document.ok_or_else(|| Failure::busy("the member is stopping"))?;
+    Ok(uncached(reply::json(StatusCode::OK, document)))
+}
+
+/// `GET /admin/status`, of this member or of all that respond.
+pub(crate) async fn statuses(app: &App, head: &Parts, serves_v2: bool) -> Result<Reply, Failure> {
+    if head.method != Method::GET || !collect::is_wanted(head)? {
+        return Ok(status::serve(app, head, serves_v2).await);
+    }
+    let root = Some(Reader::new(None, app.admit_root(head).await?.auth()));
+    let node = app.node.clone();
+    let document = app.process.collections.statuses.get(async move {
+        let all = collect::from_all::<Observation>(&node, &Query::Health { root }).await;
+        let reports = all.into_iter().flat_map(|it| it.report);
+        let complete = Vec::from_iter(reports.filter(|it| !it.is_redacted));
+        format!("{}\n", json!(complete))
+    });
+    let document = (document.await).ok_or_else(|| Failure::busy("the member is stopping"))?;
     Ok(uncached(reply::json(StatusCode::OK, document)))
 }
 

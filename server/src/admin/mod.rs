@@ -2,7 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod backup_log;
-mod cluster_health;
+pub(crate) mod cluster_health;
 mod collect;
 pub mod debug;
 pub(crate) mod du;

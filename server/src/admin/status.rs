@@ -123,6 +123,8 @@ pub struct MemberStatus {
     pub recent_errors: Option<Vec<LoggedError>>,
     /// The method and a fingerprint of its JWT key, or `none`.
     pub token_key: Option<String>,
+    /// Its `--max-request-bytes` and `--max-txn-ops`.
+    pub request_limits: Option<(usize, usize)>,
     /// The Unix time by its clock.
     pub clock_seconds: Option<u64>,
     /// The counters that the health checks read, as `/metrics` had them then, without the zeros.
@@ -165,8 +167,14 @@ impl MemberStatus {
             doubts.truncate(1);
             doubts.fill("a setting is doubtful; `quoratectl doctor` names it".to_owned());
         }
-        for error in self.recent_errors.iter_mut().flatten() {
-            error.text = "`quoratectl doctor` shows the text".to_owned();
+        if let Some(errors) = &mut self.recent_errors
+            && let Some(seconds_ago) = errors.iter().map(|it| it.seconds_ago).min()
+        {
+            *errors = vec![LoggedError {
+                text: "`quoratectl doctor` shows the text".to_owned(),
+                count: errors.iter().map(|it| it.count).sum(),
+                seconds_ago,
+            }];
         }
         self.token_key = None;
         if self.auth_enabled {
@@ -267,6 +275,7 @@ pub(super) async fn describe(
         oldest_disk_operation_seconds: Some(disk.oldest_operation.as_secs_f64()),
         recent_errors: Some(recent::errors()),
         token_key: inputs.token_key.get().cloned(),
+        request_limits: inputs.request_limits.get().copied(),
         clock_seconds: UNIX_EPOCH.elapsed().ok().map(|it| it.as_secs()),
         counters_ten_minutes_ago: Some(inputs.counters.before(now, WINDOW)),
         counters_one_minute_ago: inputs.counters.before(now, Duration::from_secs(60)),

@@ -6,7 +6,8 @@ use http::{Method, Request, StatusCode, Version, header};
 use http_body::Body as _;
 
 use crate::admin::{
-    backup, backup_log, debug, du, health, history, limits, metrics, purge, status, top, traffic,
+    backup, backup_log, cluster_health, debug, du, health, history, limits, metrics, purge, top,
+    traffic,
 };
 use crate::admission::Record;
 use crate::config::EtcdVersion;
@@ -155,7 +156,7 @@ impl App {
             b"/version" => Ok(Versions::of(&self.node, enabled.version).serve(&head.method)),
             b"/health" => Ok(self.probe(head).await),
             b"/metrics" => Ok(metrics::serve_charged(self, head, &self.process.scraper).await),
-            b"/admin/status" => Ok(status::serve(self, head, enabled.v2).await),
+            b"/admin/status" => Box::pin(cluster_health::statuses(self, head, enabled.v2)).await,
             b"/admin/health" => Box::pin(metrics::findings(self, head, enabled.v2)).await,
             b"/admin/backup" => backup::download(self, head).await,
             b"/admin/history" => Box::pin(history::changes(self, head)).await,

@@ -9,12 +9,13 @@ use tokio::sync::Mutex;
 
 const CACHED_FOR: Duration = Duration::from_secs(1);
 
-/// Together, these allow the seven queries at a time that a peer connection takes.
+/// These allow eight queries at a time. A peer connection takes seven, and the last waits.
 #[derive(Debug)]
 pub(crate) struct Collections {
     pub(crate) traffic: Cached,
     pub(crate) public_health: Cached,
     pub(crate) root_health: Cached,
+    pub(crate) statuses: Cached,
     /// A report of `top` depends on its user and period, so callers take turns instead. At most
     /// four have one: two share the permits, one has the spare permit, and root never waits.
     pub(crate) top: FairSemaphore,
@@ -30,6 +31,7 @@ impl Collections {
             traffic: Cached::default(),
             public_health: Cached::default(),
             root_health: Cached::default(),
+            statuses: Cached::default(),
             top: FairSemaphore::new(2, 1),
         }
     }

@@ -32,6 +32,7 @@ pub(crate) struct HealthInputs {
     backup_doubts: Mutex<Vec<String>>,
     backup_alerts: Mutex<Vec<String>>,
     pub(crate) token_key: OnceLock<String>,
+    pub(crate) request_limits: OnceLock<(usize, usize)>,
     pub(crate) counters: CounterHistory,
 }
 
@@ -46,6 +47,7 @@ impl HealthInputs {
             backup_doubts: Mutex::default(),
             backup_alerts: Mutex::default(),
             token_key: OnceLock::new(),
+            request_limits: OnceLock::new(),
             counters: CounterHistory::default(),
         }
     }
@@ -60,6 +62,8 @@ impl HealthInputs {
         let key = options.extended().v3.jwt_key.as_ref();
         let key = key.map(|it| it.fingerprint(node.cluster_id()));
         (self.token_key).get_or_init(|| key.unwrap_or_else(|| "none".to_owned()));
+        let limits = (options.value_bytes_max, options.extended().v3.txn_ops_max);
+        self.request_limits.get_or_init(|| limits);
         if let Some(age) = self.recorded_snapshot_age(node.cluster_id()) {
             node.set_backup_age(BackupKind::Snapshot, Some(age));
         }

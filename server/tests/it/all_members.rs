@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, write_via_member};
+use crate::support::ctl::Ctl;
 use crate::support::v3::{connect, connect_as_user, enable_auth, put};
 
 const TOP: &str = "/admin/top?members=all&seconds=600";
@@ -75,6 +76,29 @@ async fn each_member_is_reported_once_even_without_a_quorum() {
     let health = collect(&cluster, 0, HEALTH, errors).await;
     assert_eq!(health["leader"], Value::Null);
     assert!(messages(&health).contains("m2 was not checked"), "{health}");
+}
+
+#[tokio::test]
+async fn doctor_checks_members_that_share_a_url() {
+    let mut cluster = Cluster::new(3, &["--election-timeout=3000"]);
+    let address = cluster.addresses()[0];
+    for index in 0..3 {
+        cluster.run_with(
+            index,
+            &[&format!("--advertise-client-urls=http://{address}")],
+        );
+    }
+    let ctl = Ctl::new(&[address]);
+    let shows = async |text: &str| {
+        let finished = ctl.spawn("status").finish().await;
+        finished.stdout.contains(text)
+    };
+    let is_healthy = async || shows("3 of 3 members are healthy").await;
+    cluster.eventually("all are healthy", is_healthy).await;
+    assert!(!ctl.ok("doctor").await.contains("advertises"));
+    cluster.kill(2);
+    let is_noticed = async || shows("2 of 3 members are healthy").await;
+    cluster.eventually("the loss is noticed", is_noticed).await;
 }
 
 #[tokio::test]

@@ -265,7 +265,8 @@ fn peers(survey: &Survey, report: &Report) -> Option<Finding> {
         }
     }
     let evidence = match with_kind(PeerErrorKind::UdpBlocked) {
-        Some(_) => "UDP is blocked, although its TCP port is open",
+        // The kernel also accepts TCP connections for a frozen process.
+        Some(_) => "UDP is blocked, although its TCP port is open, or its process is frozen",
         None => "UDP packets get no response",
     };
     let fix = format!(

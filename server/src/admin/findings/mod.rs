@@ -27,6 +27,7 @@ use std::cmp::Reverse;
 pub use finding::{Advice, Finding, Fix, Remedy, Severity};
 pub use recovery::{Archive, Lag, RestoreTest, Timeline};
 pub use series::samples;
+pub use settings::advertised_urls;
 pub(crate) use signals::counters;
 pub use survey::{Member, Report, State, Survey};
 

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::finding::{Finding, Remedy, Severity};
-use super::survey::Survey;
+use super::survey::{Member, Survey};
 use super::text::duration;
+use crate::admin::status::MemberStatus;
 use crate::config::doubts;
 
 /// Well above the time that a survey takes, and well below the default lifetime of a login token.
@@ -39,24 +40,66 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         }));
     }
     findings.extend(shared.into_iter().map(|(cause, fix)| warning(cause, fix)));
-    findings.extend(token_keys(survey).into_iter().chain(clocks(survey)));
+    let differences = [token_keys(survey), request_limits(survey), clocks(survey)];
+    findings.extend(differences.into_iter().flatten());
     findings
 }
 
-fn token_keys(survey: &Survey) -> Option<Finding> {
-    let mut by_key = BTreeMap::<_, Vec<_>>::new();
+/// Warns about the members whose advertised client URLs do not lead to them alone, although another
+/// member's do. If none do, the cause is a port mapping or a load balancer, and so intended.
+/// `members` have the advertised URLs, and the survey's reports those that worked.
+#[must_use]
+pub fn advertised_urls(survey: &Survey, members: &[Member]) -> Vec<Finding> {
+    let running = survey.running().filter_map(|(reached, _)| {
+        let member = members.iter().find(|it| it.id == reached.id)?;
+        let is_own = member.client_urls == reached.client_urls && !member.shares_url(members);
+        (!member.client_urls.is_empty()).then_some((member, is_own))
+    });
+    let (right, wrong): (Vec<_>, Vec<_>) = running.partition(|&(_, is_own)| is_own);
+    let wrong = wrong.into_iter().filter(|_| !right.is_empty());
+    let findings = wrong.map(|(member, _)| {
+        let (name, urls) = (member.label(), member.client_urls.join(", "));
+        let problem = if member.shares_url(members) {
+            "as another member does"
+        } else {
+            "where it does not respond"
+        };
+        let fix = "correct its --advertise-client-urls, which clients use to find the members";
+        let fix = Remedy::CorrectSettings.with(fix, "docs/clustering.md#network-requirements");
+        let cause = format!("{name} advertises {urls}, {problem}");
+        Finding::warning("settings", cause, fix).about(member)
+    });
+    findings.collect()
+}
+
+/// Lists the values of a setting with their members, if there are several.
+fn difference(survey: &Survey, value: fn(&MemberStatus) -> Option<String>) -> Option<String> {
+    let mut by_value = BTreeMap::<_, Vec<_>>::new();
     for (member, status) in survey.running() {
-        if let Some(key) = &status.token_key {
-            by_key.entry(key).or_default().push(member.label());
+        if let Some(value) = value(status) {
+            by_value.entry(value).or_default().push(member.label());
         }
     }
-    let groups = by_key
-        .iter()
-        .map(|(key, names)| format!("{key} on {}", names.join(", ")));
-    let cause = format!(
-        "the members have different JWT keys, so some refuse the others' tokens: {}",
-        Vec::from_iter(groups).join("; ")
-    );
+    let groups = by_value.iter();
+    let groups = groups.map(|(value, names)| format!("{value} on {}", names.join(", ")));
+    (by_value.len() > 1).then(|| Vec::from_iter(groups).join("; "))
+}
+
+fn request_limits(survey: &Survey) -> Option<Finding> {
+    let limits = difference(survey, |status| {
+        let (bytes, operations) = status.request_limits?;
+        Some(format!("{bytes} bytes and {operations} operations"))
+    })?;
+    let cause = format!("some members refuse requests that others accept: {limits}");
+    let fix = "give all members the same --max-request-bytes and --max-txn-ops";
+    let fix = Remedy::CorrectSettings.with(fix, "docs/limits.md");
+    Some(Finding::warning("settings", cause, fix))
+}
+
+fn token_keys(survey: &Survey) -> Option<Finding> {
+    let keys = difference(survey, |status| status.token_key.clone())?;
+    let cause =
+        format!("the members have different JWT keys, so some refuse the others' tokens: {keys}");
     let fix = "give all members the same key in --auth-token, and restart them";
     let fix = Remedy::CorrectSettings.with(fix, "docs/security.md#json-web-tokens");
     let severity = if survey.running().any(|(_, status)| status.auth_enabled) {
@@ -64,7 +107,7 @@ fn token_keys(survey: &Survey) -> Option<Finding> {
     } else {
         Severity::Warning
     };
-    (by_key.len() > 1).then(|| Finding::problem(severity, "settings", cause, fix))
+    Some(Finding::problem(severity, "settings", cause, fix))
 }
 
 fn clocks(survey: &Survey) -> Option<Finding> {

@@ -164,6 +164,14 @@ impl Survey {
 }
 
 impl Member {
+    /// Whether another of `members` has one of its client URLs, as behind a load balancer.
+    #[must_use]
+    pub fn shares_url(&self, members: &[Self]) -> bool {
+        let others = members.iter().filter(|it| it.id != self.id);
+        let mut urls = others.flat_map(|it| &it.client_urls);
+        urls.any(|url| self.client_urls.contains(url))
+    }
+
     /// The name, or the ID of a member that has none yet.
     #[must_use]
     pub fn label(&self) -> &str {

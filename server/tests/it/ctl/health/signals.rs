@@ -3,7 +3,9 @@
 
 use std::fs;
 
-use quorate::admin::findings::{Finding, Member, Report, Severity, State, Survey, assess};
+use quorate::admin::findings::{
+    Finding, Member, Report, Severity, State, Survey, advertised_urls, assess,
+};
 use serde_json::{Value, from_value, json};
 
 use super::table::STATES;
@@ -201,5 +203,42 @@ fn clocks_may_differ_by_the_time_that_a_survey_takes() {
     for (seconds, count) in [(30, 0), (31, 1)] {
         let at = |id, time| report(id, &format!(r#"{{"clockSeconds": {time}}}"#), "");
         assert_eq!(problems(vec![at("a", 0), at("b", seconds)]).len(), count);
+    }
+}
+
+#[test]
+fn request_limits_must_be_equal() {
+    for (bytes, count) in [(1024, 0), (512, 1)] {
+        let at = |id, bytes| report(id, &format!(r#"{{"requestLimits": [{bytes}, 128]}}"#), "");
+        assert_eq!(problems(vec![at("a", 1024), at("b", bytes)]).len(), count);
+    }
+}
+
+#[test]
+fn an_advertised_url_is_doubted_only_if_that_of_another_member_works() {
+    // One letter for each member's URL.
+    for (advertised, reached, doubted) in [
+        ("xyz", "xyz", ""),
+        ("xyq", "xyz", "c"),
+        ("xyy", "xyz", "bc"),
+        ("xxx", "xxx", ""),
+        ("opq", "xyz", ""),
+    ] {
+        let reports = |urls: &str| {
+            let reports = ["a", "b", "c"].into_iter().zip(urls.chars());
+            Vec::from_iter(reports.map(|(id, url)| {
+                let mut report = report(id, "{}", "");
+                report.member.client_urls = vec![url.into()];
+                report
+            }))
+        };
+        let members = Vec::from_iter(reports(advertised).into_iter().map(|it| it.member));
+        let survey = Survey {
+            reports: reports(reached),
+            ..Survey::default()
+        };
+        let findings = advertised_urls(&survey, &members);
+        let found = String::from_iter(findings.into_iter().filter_map(|it| it.member));
+        assert_eq!(found, doubted, "{advertised}");
     }
 }
