@@ -1,6 +1,7 @@
 //! Coverage marks, which show that a sweep's faults and workload really exercise these code paths.
 //!
-//! To add one, add an entry to the table below and record it with `checks.model.marks.add`.
+//! To add one, append an entry to the table below, so that released variants keep their numbers,
+//! and record it with `checks.model.marks.add`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -82,7 +83,6 @@ marks! {
     CollectedWhileSending "collected-while-sending" "it does so while a snapshot is being sent",
     ValuesRepaired "values-repaired" "a running member replaces a corrupt value file",
     StartedWithoutHistory "started-without-history" "a start drops history that is corrupt",
-    OperatedAfterFault "operated-after-fault" "routine operations follow a disk fault",
     PackedSliceReused "packed-slice-reused" "a snapshot leaves out a slice with large values",
     RejoinedUnderLoad "rejoined-under-load" "a slow snapshot from a small disk outlasts writes",
     SliceSkipped "slice-skipped" "a read skips a slice that changes only other keys",
@@ -93,6 +93,7 @@ marks! {
     PriorityWithheld "priority-withheld" "an unhealthy member does not announce its priority",
     FilesRewritten "files-rewritten" "a running member repairs its log, tables or metadata",
     DirectoryLost "directory-lost" "a member whose directory was emptied withdraws",
+    OperatedAfterFault "operated-after-fault" "routine operations follow a disk fault",
 }
 
 #[derive(Clone, Debug, Default)]
