@@ -12,7 +12,7 @@ use super::v3::KeyValue;
 use super::{Audience, Event, Value};
 use crate::ids::V3Revision;
 
-/// What a history record means to the v3 API.
+/// The meaning of a history record in the v3 API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionTag {
     pub(super) visibility: Visibility,

@@ -9,7 +9,8 @@ use tokio::sync::Mutex;
 
 const CACHED_FOR: Duration = Duration::from_secs(1);
 
-/// These allow eight queries at a time. A peer connection takes seven, and the last waits.
+/// These allow eight queries at a time, and a peer connection takes seven. If all are in use, the
+/// last query shows that peer as busy.
 #[derive(Debug)]
 pub(crate) struct Collections {
     pub(crate) traffic: Cached,

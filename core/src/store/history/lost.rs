@@ -30,7 +30,7 @@ pub(super) struct RowPosition {
     pub(super) revision: V3Revision,
 }
 
-/// What remains of a record that was in the open slice when lost values were found there.
+/// The remaining part of a record that was in the open slice when lost values were found there.
 #[derive(Clone, Debug)]
 pub(super) struct LostRow {
     pub(super) position: RowPosition,
