@@ -1,4 +1,4 @@
-//! Tests of `quorate gateway`, a TCP proxy, in front of echo servers.
+//! Tests of `quorate gateway`, a TCP proxy, in front of real members and of echo servers.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -10,7 +10,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
+use crate::support::client::Client;
 use crate::support::cluster::{TIMEOUT, free_port};
+use crate::support::harness::TestServer;
 
 /// A gateway that serves until it is dropped.
 pub(crate) struct Running {
@@ -139,6 +141,27 @@ async fn data_and_end_of_stream_are_relayed_unchanged() {
     let (_, read) = tokio::join!(sending, from.read_to_end(&mut got));
     read.expect("the other side ends, too");
     assert!(got[0] == 7 && got[1..] == sent);
+}
+
+#[tokio::test]
+async fn watches_work_through_the_gateway() {
+    let member = TestServer::start(&[]).await;
+    let gateway = run(&[member.address], &[]).await;
+    let mut watcher = Client::connect(gateway.address).await;
+    let (response, written) = tokio::join!(
+        watcher.ask("GET", "/v2/keys/a?wait=true&waitIndex=1", ""),
+        member.ask("PUT", "/v2/keys/a", "value=1"),
+    );
+    assert_eq!(written.status, 201);
+    assert!(response.body.contains("\"value\":\"1\""), "{response:?}");
+    let mut stream = Client::connect(gateway.address).await;
+    stream.open("/v2/keys/a?wait=true&stream=true").await;
+    for value in ["2", "3"] {
+        let form = format!("value={value}");
+        member.ask("PUT", "/v2/keys/a", &form).await;
+        stream.expect_piece(&format!("\"value\":\"{value}\"")).await;
+    }
+    member.stop().await;
 }
 
 #[tokio::test]

@@ -1,8 +1,8 @@
 //! Tests that v3 leases and v2 TTLs survive an outage if their holders keep trying to renew them,
-//! and expire otherwise. The simulator's outage scenario covers the other kinds of outage.
+//! and expire otherwise.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -99,6 +99,50 @@ async fn assert_only_abandoned_expire(cluster: &Cluster, member: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn holders_survive_a_lost_quorum_after_which_the_survivor_leads() {
+    let (mut cluster, leader) = start().await;
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    for member in others {
+        cluster.kill(member);
+    }
+    sleep(OUTAGE).await;
+    for member in others {
+        cluster.run(member);
+    }
+    cluster.leader().await;
+    assert_only_abandoned_expire(&cluster, leader).await;
+}
+
+#[tokio::test]
+async fn a_ttl_that_is_only_in_the_log_survives_a_staggered_restart() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let first = cluster.leader().await;
+    let (second, third) = ((first + 1) % 3, (first + 2) % 3);
+    // Only `first` can win the next election, because `second` lacks these entries.
+    cluster.kill(second);
+    let began = Instant::now();
+    let created = cluster.ask(first, "PUT", &key(1), "value=x&ttl=600").await;
+    assert_eq!(created.status, 201, "{created:?}");
+    // Wait for a clock tick in the log. Without one after the write, a new leader renews the TTL.
+    sleep(TTL / 2).await;
+    cluster.kill(first);
+    cluster.kill(third);
+    let served = began.elapsed();
+    cluster.run(first);
+    sleep(OUTAGE).await;
+    cluster.run(second);
+    let resumed = Instant::now();
+    let remaining = || async {
+        let found = cluster.ask(first, "GET", &key(1), "").await;
+        serde_json::from_str::<Value>(&found.body).ok()?["node"]["ttl"].as_u64()
+    };
+    cluster.wait_until_serving(first).await;
+    let remaining = cluster.until("a read", remaining).await;
+    let lost = Duration::from_secs(600 - remaining);
+    assert!(lost < served + resumed.elapsed() + OUTAGE / 2, "{lost:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holders_survive_a_pause_of_all_members() {
     let (cluster, leader) = start().await;
     for member in 0..3 {
@@ -107,4 +151,34 @@ async fn holders_survive_a_pause_of_all_members() {
     sleep(OUTAGE).await;
     (0..3).for_each(|member| cluster.resume(member));
     assert_only_abandoned_expire(&cluster, leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_keeps_its_term_through_a_pause_waits_for_holders_to_return() {
+    let cluster = Cluster::start(1, &[]).await;
+    grant(&cluster, 0, 1).await;
+    cluster.pause(0).await;
+    sleep(OUTAGE).await;
+    let resumed = Instant::now();
+    cluster.resume(0);
+    let expired = || async { exist(&cluster, 0, 1).await.filter(|it| *it != (true, true)) };
+    cluster.until("expiry", expired).await;
+    assert!(resumed.elapsed() >= TTL, "{:?}", resumed.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_abandoned_lease_expires_although_no_leader_lasts_for_its_ttl() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    grant(&cluster, cluster.leader().await, ABANDONED).await;
+    for elections in 0.. {
+        let leader = cluster.leader().await;
+        sleep(TTL / 8).await;
+        if exist(&cluster, leader, ABANDONED).await == Some((false, false)) {
+            return;
+        }
+        // Each term lasts at least an eighth of the TTL, and a grace period adds at most one TTL.
+        assert!(elections < 30, "it outlived {elections} elections");
+        cluster.kill(leader);
+        cluster.run(leader);
+    }
 }

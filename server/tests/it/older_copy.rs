@@ -31,6 +31,39 @@ async fn restore(cluster: &mut Cluster, member: usize) {
     cluster.revert_data(member);
 }
 
+async fn assert_warns_and_is_repaired(cluster: &mut Cluster, member: usize) {
+    for other in 0..3 {
+        assert!(!cluster.log(other).contains(WARNING), "a false alarm");
+    }
+    cluster.run(member);
+    cluster.wait_for_log(member, WARNING).await;
+    cluster.wait_for_log(member, "the log is repaired").await;
+    wait_for_value(cluster, member, "newer").await;
+}
+
+#[tokio::test]
+async fn a_follower_warns_and_is_repaired() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let member = (cluster.leader().await + 1) % 3;
+    copy(&mut cluster, member).await;
+    restore(&mut cluster, member).await;
+    assert_warns_and_is_repaired(&mut cluster, member).await;
+}
+
+#[tokio::test]
+async fn a_former_leader_warns_and_is_repaired() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    copy(&mut cluster, 0).await;
+    while cluster.leader().await != 0 {
+        let other = cluster.leader().await;
+        cluster.stop(other).await;
+        cluster.run(other);
+    }
+    restore(&mut cluster, 0).await;
+    cluster.leader().await;
+    assert_warns_and_is_repaired(&mut cluster, 0).await;
+}
+
 #[tokio::test]
 async fn the_member_does_not_vote_until_it_is_repaired() {
     let mut cluster = Cluster::start(3, &[]).await;

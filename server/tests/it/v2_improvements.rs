@@ -4,6 +4,30 @@ use crate::support::client::Client;
 use crate::support::harness::TestServer;
 
 #[tokio::test]
+async fn a_stream_from_a_past_index_continues_with_live_events() {
+    let server = TestServer::start(&[]).await;
+    for value in 0..3 {
+        server
+            .ask("PUT", "/v2/keys/a", &format!("value={value}"))
+            .await;
+    }
+    let mut stream = server.client().await;
+    let head = stream
+        .open("/v2/keys/a?wait=true&stream=true&waitIndex=1")
+        .await;
+    assert_eq!((head.status, head.index()), (200, 5));
+    server.ask("PUT", "/v2/keys/a", "value=3").await;
+    for index in 3..=6 {
+        stream
+            .expect_piece(&format!(
+                "\"value\":\"{}\",\"modifiedIndex\":{index}",
+                index - 3
+            ))
+            .await;
+    }
+}
+
+#[tokio::test]
 async fn the_removal_of_the_watched_node_arrives_once() {
     let server = TestServer::start(&[]).await;
     server.put("/v2/keys/a", "value=0").await;
@@ -14,6 +38,21 @@ async fn the_removal_of_the_watched_node_arrives_once() {
     let second = stream.piece().await.expect("an event");
     assert!(first.starts_with("{\"action\":\"delete\""), "{first}");
     assert!(second.starts_with("{\"action\":\"set\""), "{second}");
+}
+
+#[tokio::test]
+async fn recursive_watches_skip_hidden_keys() {
+    let server = TestServer::start(&[]).await;
+    server.ask("PUT", "/v2/keys/d/_h", "value=1").await;
+    let live = server.watch("/v2/keys/d?wait=true&recursive=true").await;
+    let past = server
+        .watch("/v2/keys/d?wait=true&recursive=true&waitIndex=1")
+        .await;
+    server.ask("PUT", "/v2/keys/d/_h", "value=2").await;
+    server.ask("PUT", "/v2/keys/d/seen", "value=3").await;
+    for mut watch in [live, past] {
+        watch.expect_piece("\"key\":\"/d/seen\"").await;
+    }
 }
 
 #[tokio::test]
