@@ -234,17 +234,17 @@ SEARCHES
 # Not a default gate: it needs a release build of the server.
 gate_instructions() {
     need valgrind valgrind
-    cargo build --release --locked --bin quorate
+    cargo build --release --locked -p quorate --bin quorate
     isolate
     benches/instructions.py target/release/quorate --check
 }
 
 # Not a default gate: it needs a release build of the server, and an idle machine.
 gate_greedy() {
-    cargo build --release --locked --bin quorate
-    cargo bench --locked --bench greedy --no-run
+    # Without `-p`, the tests' features would make cargo compile the server twice.
+    cargo bench --locked -p quorate-benches --bench greedy --no-run
     isolate
-    BENCH_QUORATE=$PWD/target/release/quorate cargo bench --locked --bench greedy
+    cargo bench --locked -p quorate-benches --bench greedy
 }
 
 run_cases() {
@@ -412,9 +412,7 @@ gate_browser() {
 # Not run by default: installs from packages and from git, and tries both copies.
 gate_install() {
     local install=(cargo install --debug --target-dir "$PWD/target") crate quorate
-    # Reuse the dependencies that the tests built, and skip optimization.
-    install+=(--config 'profile.dev.debug="line-tables-only"')
-    install+=(--config profile.dev.package.quorate-core.opt-level=0)
+    install+=("${dev_profile[@]:?}" --config profile.dev.package.quorate-core.opt-level=0)
     local packages=(quorate-core quorate-runtime "${inner_crates[@]:?}" quorate) patches=()
     cargo package --no-verify "${packages[@]/#/--package=}" --package=quorate-testing
     for crate in "${packages[@]}"; do

@@ -6,6 +6,10 @@ quorate=${QUORATE_BINARY:-target/debug/quorate}
 scratch=$(mktemp -d)
 workers=()
 
+# With this workspace's profile, the build of another tree can reuse the compiled dependencies.
+dev_profile=(--config profile.dev.debug=false --config 'profile.dev.lto="off"')
+dev_profile+=(--config "profile.dev.codegen-units=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-16}")
+
 cleanup() {
     ((${#workers[@]} == 0)) || kill -- "${workers[@]/#/-}" 2>/dev/null || true
     [ -z "${launcher_PID:-}" ] || close_launcher || true

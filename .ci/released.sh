@@ -29,15 +29,13 @@ unpack_release() {
 # It shares this checkout's compiled dependencies. The profile differs for the crates on which all
 # others of the release depend, or cargo could mistake their artifacts for those of this checkout.
 old_cargo() {
-    local crate options=(--config 'profile.dev.package."*".debug=false')
+    local crate options=("${dev_profile[@]:?}")
     options+=(--config profile.dev.package.quorate-core.opt-level=0)
     for crate in quorate-{core,util,tls,proto,harness} tonic-prost-build; do
         ! grep -qxF "name = \"$crate\"" "$old_tree/Cargo.lock" ||
             options+=(--config "profile.dev.package.$crate.codegen-units=64")
     done
-    CARGO_BUILD_BUILD_DIR=$PWD/target \
-        CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-16} \
-        cargo "$1" --locked --manifest-path "$old_tree/Cargo.toml" \
+    CARGO_BUILD_BUILD_DIR=$PWD/target cargo "$1" --locked --manifest-path "$old_tree/Cargo.toml" \
         --target-dir "$old_tree/target" "${options[@]}" "${@:2}"
 }
 
