@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use super::values::items;
+
 /// The origins whose web pages may read responses (`--cors`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origins {
@@ -37,11 +39,7 @@ impl Hosts {
     /// Parses a comma-separated list of names. An empty list, or one with `*`, allows any name.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        let names = text.split(',').map(str::trim);
-        let names: BTreeSet<_> = names
-            .filter(|name| !name.is_empty())
-            .map(str::to_ascii_lowercase)
-            .collect();
+        let names: BTreeSet<_> = items(text).map(str::to_ascii_lowercase).collect();
         if names.is_empty() || names.contains("*") {
             return Self::Any;
         }

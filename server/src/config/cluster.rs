@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::path::PathBuf;
 
 use quorate_runtime::PeerTls;
 use quorate_util::zones::resolvable;
@@ -15,7 +14,7 @@ use super::proxy;
 use super::statefulset::StatefulSet;
 use super::tls::{first_given, pair};
 use super::urls::{
-    Listen, clean, has_address, is_https, is_wildcard, listens, member_urls, service_url,
+    Listen, address, clean, is_https, is_wildcard, listens, member_urls, service_url,
 };
 use super::warnings::Warnings;
 
@@ -154,13 +153,7 @@ impl Cluster {
                 names.join(", ")
             )));
         };
-        let sorted = |urls: &[String]| {
-            let mut urls = urls.to_vec();
-            urls.sort();
-            urls.dedup();
-            urls
-        };
-        if sorted(listed) != sorted(&self.peer_urls)
+        if BTreeSet::from_iter(listed) != BTreeSet::from_iter(&self.peer_urls)
             && !resolve_to_same_addresses(listed, &self.peer_urls)
         {
             return Err(UsageError::new(format!(
@@ -202,22 +195,15 @@ impl Cluster {
         let mut owners = BTreeMap::new();
         for (name, urls) in &self.members {
             for url in urls {
-                match owners.insert(url, name) {
-                    None => {}
-                    Some(other) if other == name => {
-                        return Err(UsageError::new(format!(
-                            "{} has {url} twice for {name:?}",
-                            self.listed_in
-                        )));
-                    }
-                    Some(other) => {
-                        return Err(UsageError::new(format!(
-                            "{} has {url} for both {other:?} and {name:?}: each member needs \
-                             URLs of its own",
-                            self.listed_in
-                        )));
-                    }
-                }
+                let problem = match owners.insert(url, name) {
+                    None => continue,
+                    Some(other) if other == name => format!("twice for {name:?}"),
+                    Some(other) => format!(
+                        "for both {other:?} and {name:?}: each member needs URLs of its own"
+                    ),
+                };
+                let source = &self.listed_in;
+                return Err(UsageError::new(format!("{source} has {url} {problem}")));
             }
         }
         Ok(())
@@ -227,7 +213,7 @@ impl Cluster {
 /// Whether two URL lists resolve to the same addresses. Like etcd, this accepts a host name in one
 /// and an IP address in the other; lists of names alone never match. Blocks on DNS.
 fn resolve_to_same_addresses(some: &[String], others: &[String]) -> bool {
-    if !some.iter().chain(others).any(|url| has_address(url)) {
+    if !some.iter().chain(others).any(|url| address(url).is_some()) {
         return false;
     }
     let resolve_all =
@@ -309,37 +295,6 @@ pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<String>>, UsageE
     Ok(members)
 }
 
-struct Restrictions {
-    trusted_ca: Option<PathBuf>,
-    client_cert_auth: bool,
-    allowed_cn: Option<String>,
-}
-
-impl Restrictions {
-    fn of(flags: &Flags) -> Self {
-        let legacy_ca_file = flags.path("peer-ca-file");
-        let allowed_cn = flags.is_given("peer-cert-allowed-cn");
-        Self {
-            client_cert_auth: flags.is_on("peer-client-cert-auth") || legacy_ca_file.is_some(),
-            trusted_ca: flags.path("peer-trusted-ca-file").or(legacy_ca_file),
-            allowed_cn: allowed_cn.then(|| flags.text("peer-cert-allowed-cn").to_owned()),
-        }
-    }
-
-    fn first(&self, flags: &Flags) -> Option<&'static str> {
-        first_given([
-            ("peer-trusted-ca-file", self.trusted_ca.is_some()),
-            ("peer-client-cert-auth", self.client_cert_auth),
-            ("peer-cert-allowed-cn", self.allowed_cn.is_some()),
-            (
-                "peer-cert-allowed-hostname",
-                flags.is_given("peer-cert-allowed-hostname"),
-            ),
-            ("peer-crl-file", flags.is_given("peer-crl-file")),
-        ])
-    }
-}
-
 fn tls(flags: &Flags, listen: &[String], warnings: &mut Warnings) -> Result<PeerTls, UsageError> {
     let refused = |why: String| Err(UsageError::new(why));
     let https_count = listen.iter().filter(|url| is_https(url)).count();
@@ -350,14 +305,24 @@ fn tls(flags: &Flags, listen: &[String], warnings: &mut Warnings) -> Result<Peer
         ));
     }
     let pair = pair(flags, "peer-")?;
-    let restrictions = Restrictions::of(flags);
+    let legacy_ca_file = flags.path("peer-ca-file");
+    let client_cert_auth = flags.is_on("peer-client-cert-auth") || legacy_ca_file.is_some();
+    let trusted_ca = flags.path("peer-trusted-ca-file").or(legacy_ca_file);
+    let given = |flag| (flag, flags.is_given(flag));
+    let restriction = first_given([
+        ("peer-trusted-ca-file", trusted_ca.is_some()),
+        ("peer-client-cert-auth", client_cert_auth),
+        given("peer-cert-allowed-cn"),
+        given("peer-cert-allowed-hostname"),
+        given("peer-crl-file"),
+    ]);
     let auto_tls = flags.is_on("peer-auto-tls");
     if https_count == 0 {
         // A proxy has no peers. It uses the peer TLS flags to verify members.
         if proxy::is_wanted(flags) {
             return Ok(PeerTls::SelfMade);
         }
-        if let Some(flag) = restrictions.first(flags) {
+        if let Some(flag) = restriction {
             return refused(format!(
                 "--{flag} would protect nothing: --listen-peer-urls is http; use https URLs \
                  there, in --initial-advertise-peer-urls and in --initial-cluster"
@@ -383,13 +348,13 @@ fn tls(flags: &Flags, listen: &[String], warnings: &mut Warnings) -> Result<Peer
     if auto_tls && pair.is_some() {
         warnings.push("ignoring --peer-auto-tls because --peer-cert-file is set".to_owned());
     }
-    match (pair, restrictions.first(flags)) {
+    match (pair, restriction) {
         (Some((cert, key)), _) => Ok(PeerTls::Files {
             cert,
             key,
-            trusted_ca: restrictions.trusted_ca,
-            client_cert_auth: restrictions.client_cert_auth,
-            allowed_cn: restrictions.allowed_cn,
+            trusted_ca,
+            client_cert_auth,
+            allowed_cn: flags.read_given("peer-cert-allowed-cn", |name| Ok(name.to_owned()))?,
         }),
         (None, None) if auto_tls => Ok(PeerTls::SelfMade),
         (None, Some(flag)) if auto_tls => refused(format!(

@@ -37,9 +37,7 @@ impl EtcdData {
         let mut data = Self {
             converts: flags.is_on("import-etcd-data"),
             default_dir: default_dir(flags),
-            wal_dir: flags
-                .path("wal-dir")
-                .filter(|it| !it.as_os_str().is_empty()),
+            wal_dir: flags.path("wal-dir"),
         };
         let Some(working_dir) = working_dir(flags) else {
             return data;

@@ -4,7 +4,6 @@
 //! an operator's file is expected to replace. In quorate the variable wins. The command line may
 //! still relax the file, because nothing sets it unnoticed.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
@@ -142,7 +141,7 @@ impl Listener {
 /// little, and in a variable it is refused later with a better message.
 fn listeners(urls: &str) -> Vec<Listener> {
     let mut listeners = Vec::new();
-    for url in items(urls).into_iter().map(clean) {
+    for url in values::items(urls).map(clean) {
         let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
         let found = addresses("", &url).unwrap_or_else(|_| vec![loopback]);
         let socket = found.is_empty().then_some(None);
@@ -163,17 +162,12 @@ fn first_in_file<'a>(flags: &'a Flags, names: &[&'static str]) -> Option<&'a Set
 /// The value of a setting. An overridden `HOST:PORT` has not been given its scheme yet.
 fn text(flags: &Flags, setting: &Setting) -> String {
     let value = setting.value.to_string_lossy();
-    match setting.flag.state {
-        State::Address(name) if !value.contains("://") => {
-            format!("{}://{value}", flags.implied_scheme(name))
-        }
-        State::Address(_)
-        | State::Supported
-        | State::Own
-        | State::Ignored
-        | State::Refused
-        | State::Renamed(_) => value.into_owned(),
+    if let State::Address(name) = setting.flag.state
+        && !value.contains("://")
+    {
+        return format!("{}://{value}", flags.implied_scheme(name));
     }
+    value.into_owned()
 }
 
 fn refusal(used: &Setting, file: &Setting) -> UsageError {
@@ -187,11 +181,6 @@ fn refusal(used: &Setting, file: &Setting) -> UsageError {
         file.value,
         used.flag.current_name()
     ))
-}
-
-fn items(list: &str) -> BTreeSet<&str> {
-    let items = list.split(',').map(str::trim);
-    items.filter(|item| !item.is_empty()).collect()
 }
 
 fn turns_off(file: &str, used: &str) -> bool {
@@ -213,7 +202,7 @@ fn is_longer(file: &str, used: &str) -> bool {
 }
 
 fn adds_item(file: &str, used: &str) -> bool {
-    !items(used).is_subset(&items(file))
+    values::items(used).any(|item| values::items(file).all(|known| known != item))
 }
 
 fn adds_origin(file: &str, used: &str) -> bool {
@@ -239,7 +228,7 @@ fn weakens_scheme(file: &str, used: &str) -> bool {
         None => 1,
         Some(_) => 0,
     };
-    let weakest = |list: &str| items(list).into_iter().map(strength).min();
+    let weakest = |list: &str| values::items(list).map(strength).min();
     weakest(used) < weakest(file)
 }
 

@@ -97,7 +97,7 @@ impl Extended {
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),
             audit_log_file: flags.path("audit-log-file"),
-            wal_dir: (flags.path("wal-dir")).filter(|it| !it.as_os_str().is_empty()),
+            wal_dir: flags.path("wal-dir"),
             backup_log_bytes: flags.read("backup-log-bytes", values::bytes)?,
             leader_priority: flags.number("leader-priority", values::count, 0..=u16::MAX.into())?,
             logs: LogOptions::check(flags, warnings)?,

@@ -22,8 +22,7 @@ impl HashCheckOptions {
         let mut at_startup = flags.is_on("experimental-initial-corrupt-check");
         let mut checks_compactions = flags.is_on("experimental-compact-hash-check-enabled");
         let mut ignored = Vec::new();
-        let gates = flags.text("feature-gates").split(',').map(str::trim);
-        for gate in gates.filter(|gate| !gate.is_empty()) {
+        for gate in values::items(flags.text("feature-gates")) {
             let (name, value) = gate.split_once('=').unwrap_or((gate, ""));
             let setting = match name.trim() {
                 "InitialCorruptCheck" => &mut at_startup,

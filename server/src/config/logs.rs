@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::UsageError;
 use super::flags::Flags;
+use super::values::items;
 use super::warnings::Warnings;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,8 +58,7 @@ impl LogOptions {
 }
 
 fn outputs(text: &str) -> Result<Vec<LogOutput>, String> {
-    let items = text.split(',').map(str::trim).filter(|it| !it.is_empty());
-    let mut outputs = items.map(output).collect::<Result<Vec<_>, _>>()?;
+    let mut outputs = items(text).map(output).collect::<Result<Vec<_>, _>>()?;
     outputs.sort();
     outputs.dedup();
     if outputs.is_empty() {

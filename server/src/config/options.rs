@@ -120,20 +120,11 @@ pub enum LogFormat {
 
 impl Options {
     pub(crate) fn peer_trust(&self) -> quorate_client::Trust {
-        let (mut pair, mut trusted) = (self.extended().peer_tls.client_pair.clone(), None);
-        if let quorate_runtime::PeerTls::Files {
-            cert,
-            key,
-            trusted_ca,
-            ..
-        } = self.cluster.tls.clone()
-        {
-            (pair, trusted) = (pair.or(Some((cert, key))), trusted_ca);
+        let (mut pair, mut trusted_ca) = (self.extended().peer_tls.client_pair.clone(), None);
+        if let Some(tls) = ClientTls::for_peers(&self.cluster.tls) {
+            (pair, trusted_ca) = (pair.or(tls.pair), tls.trusted_ca);
         }
-        quorate_client::Trust {
-            pair,
-            trusted_ca: trusted,
-        }
+        quorate_client::Trust { pair, trusted_ca }
     }
 
     /// The settings that have no field of their own here.

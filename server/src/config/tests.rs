@@ -40,6 +40,12 @@ fn check_refused(args: &[&str], expected: &str) {
     assert!(!error.to_string().contains('\n'), "one line");
 }
 
+#[track_caller]
+fn check_error_mentions(args: &[&str], part: &str) {
+    let error = parse_args(args, &[]).expect_err(part).to_string();
+    assert!(error.contains(part), "{args:?}: {error}");
+}
+
 #[test]
 fn the_default_is_a_single_member_on_localhost() {
     let options = options(&[], &[]);
@@ -431,9 +437,8 @@ fn printed(arg: &str) -> String {
 fn a_listen_url_may_have_a_zone() {
     let listen = options(&["--listen-client-urls=http://[fe80::1%25lo]:1"], &[]).listen;
     assert_eq!(listen[0].addresses[0].to_string(), "[fe80::1%1]:1");
-    let error = parse_args(&["--listen-peer-urls=http://[fe80::1%25absent]:1"], &[]);
-    let error = error.expect_err("no such interface").to_string();
-    assert!(error.contains("network interface"), "{error}");
+    let absent = "--listen-peer-urls=http://[fe80::1%25absent]:1";
+    check_error_mentions(&[absent], "network interface");
 }
 
 #[test]
@@ -469,16 +474,10 @@ fn help_lists_every_flag_within_100_columns() {
     assert!(help.contains("\n  --listen-client-urls URLS"), "{help}");
 }
 
-/// The flag names that `etcd --help` prints in 3.4.23.
-fn flags_of_etcd() -> Vec<&'static str> {
-    include_str!("../../testdata/etcd-3.4-flags.txt")
-        .lines()
-        .collect()
-}
-
 #[test]
 fn every_flag_of_etcd_is_in_the_table_once() {
-    for name in flags_of_etcd() {
+    // The flag names that `etcd --help` prints in 3.4.23.
+    for name in include_str!("../../testdata/etcd-3.4-flags.txt").lines() {
         let flag = table::find(name);
         let is_etcds = flag.is_some_and(|flag| flag.state != State::Own);
         assert!(is_etcds, "--{name} needs an entry in config/table.rs");

@@ -1,6 +1,5 @@
 //! Validates the client TLS flags.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 
 use quorate_runtime::{PeerTls, PeerTlsOptions};
@@ -12,7 +11,8 @@ use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 use super::UsageError;
 use super::flags::Flags;
 use super::proxy;
-use super::urls::{Listen, host, is_https};
+use super::urls::{Listen, host, is_https, is_wildcard};
+use super::values::items;
 use super::warnings::Warnings;
 
 /// The TLS configuration for client listeners.
@@ -176,14 +176,10 @@ pub(super) fn pair(flags: &Flags, prefix: &str) -> Result<Option<(PathBuf, PathB
 }
 
 fn secure_host(url: &str) -> Option<ServerName<'static>> {
-    let host = host(url);
-    let is_any = host
-        .parse()
-        .is_ok_and(|address: IpAddr| address.is_unspecified());
-    if !is_https(url) || is_any {
+    if !is_https(url) || is_wildcard(url) {
         return None;
     }
-    ServerName::try_from(host.to_owned()).ok()
+    ServerName::try_from(host(url).to_owned()).ok()
 }
 
 fn host_name(text: &str) -> Result<ServerName<'static>, String> {
@@ -225,11 +221,7 @@ fn cipher_suites(
         return Ok(ALL_CIPHER_SUITES.to_vec());
     }
     let list = flags.text("cipher-suites");
-    let named: Vec<_> = list
-        .split(',')
-        .map(str::trim)
-        .filter(|n| !n.is_empty())
-        .collect();
+    let named: Vec<_> = items(list).collect();
     let is_named = |suite: &&SupportedCipherSuite| named.iter().any(|name| has_name(suite, name));
     let mut chosen: Vec<_> = ALL_CIPHER_SUITES.iter().filter(is_named).copied().collect();
     let is_unknown = |name: &&str| !chosen.iter().any(|suite| has_name(suite, name));

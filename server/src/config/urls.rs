@@ -135,8 +135,7 @@ pub(super) fn unreachable(listen: &[Listen], advertised: &[String]) -> Option<St
              --advertise-client-urls"
         ));
     }
-    let mut addresses = listen.iter().flat_map(|listen| &listen.addresses);
-    let is_local = addresses.all(|address| address.ip().is_loopback());
+    let is_local = listen.iter().all(Listen::is_loopback);
     let is_remote = |url: &&String| address(url).is_some_and(|ip| !ip.is_loopback());
     let url = advertised.iter().find(is_remote).filter(|_| is_local)?;
     let listen: Vec<_> = listen.iter().map(|listen| listen.url.as_str()).collect();
@@ -150,11 +149,7 @@ pub(super) fn is_wildcard(url: &str) -> bool {
     address(url).is_some_and(|ip| ip.is_unspecified())
 }
 
-pub(super) fn has_address(url: &str) -> bool {
-    address(url).is_some()
-}
-
-fn address(url: &str) -> Option<IpAddr> {
+pub(super) fn address(url: &str) -> Option<IpAddr> {
     let (_, host_port) = url.split_once("://")?;
     let (host, _) = host_port.rsplit_once(':')?;
     host_address(host)

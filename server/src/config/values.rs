@@ -12,6 +12,11 @@ pub(super) fn quota(text: &str) -> Result<Option<u64>, String> {
     bytes(text).map(Some)
 }
 
+/// The items of a comma-separated list, without spaces and empty ones.
+pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|it| !it.is_empty())
+}
+
 pub(super) fn count(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| "expected a number".to_owned())
 }

@@ -60,9 +60,8 @@ fn etcds_section_and_variables_equal_the_flags() {
     assert_eq!(discovery(&flags[2..], &variables), expected);
 
     let file = File::new("jwt.yml", "discovery-config: {client: {auth: {token: x}}}");
-    let error = parse_args(&[&file.flag()], &[]).expect_err("an unsupported key");
     let expected = "unknown key discovery-config.client.auth.token";
-    assert!(error.to_string().contains(expected), "{error}");
+    check_error_mentions(&[&file.flag()], expected);
 }
 
 #[test]
@@ -81,8 +80,7 @@ fn incomplete_or_contradictory_flags_are_refused() {
         ("--discovery-srv=example.com", "mutually exclusive"),
         ("--statefulset", "mutually exclusive"),
     ] {
-        let error = parse_args(&with_service(&[flag]), &[]).expect_err(flag);
-        assert!(error.to_string().contains(expected), "{flag}: {error}");
+        check_error_mentions(&with_service(&[flag]), expected);
     }
     let variable = [("ETCD_DISCOVERY_TOKEN", "t")];
     for args in [&["--discovery=http://a:1/t"][..], &[]] {

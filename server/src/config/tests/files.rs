@@ -1,28 +1,22 @@
 //! Tests of `--config-file`.
 
-use std::path::PathBuf;
 use std::time::Duration;
+
+use tempfile::{NamedTempFile, TempPath};
 
 use super::*;
 
-pub(super) struct File(PathBuf);
+pub(super) struct File(TempPath);
 
 impl File {
     pub(super) fn new(name: &str, text: impl AsRef<[u8]>) -> Self {
-        let name = format!("quorate-args-{}-{name}", std::process::id());
-        let path = std::env::temp_dir().join(name);
-        std::fs::write(&path, text).expect("a file for tests");
-        Self(path)
+        let file = NamedTempFile::with_suffix(name).expect("a file for tests");
+        std::fs::write(&file, text).expect("a writable file");
+        Self(file.into_temp_path())
     }
 
     pub(super) fn flag(&self) -> String {
         format!("--config-file={}", self.0.display())
-    }
-}
-
-impl Drop for File {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
     }
 }
 
@@ -179,11 +173,9 @@ fn a_file_that_cannot_be_read_is_named() {
         "{error}"
     );
     let twice = File::new("twice.yml", "name: a\n---\nname: b\n");
-    let error = parse_args(&[&twice.flag()], &[]).expect_err("two documents");
-    assert!(error.to_string().contains("`---`"), "{error}");
+    check_error_mentions(&[&twice.flag()], "`---`");
     let tab = File::new("tab.yml", "name: a\n\tcors: x\n");
-    let error = parse_args(&[&tab.flag()], &[]).expect_err("a tab");
-    assert!(error.to_string().contains("line 2"), "{error}");
+    check_error_mentions(&[&tab.flag()], "line 2");
 }
 
 #[test]
@@ -281,8 +273,7 @@ fn paste_artifacts_are_named_with_their_line() {
         ),
         ("name: a\n\tdebug: true", "line 2 is indented with a tab"),
     ] {
-        let error = parse_args(&[&File::new("pasted.yml", text).flag()], &[]).expect_err(text);
-        assert!(error.to_string().contains(hint), "{error}");
+        check_error_mentions(&[&File::new("pasted.yml", text).flag()], hint);
     }
 }
 
@@ -314,7 +305,6 @@ peer-transport-security:
         ),
         ("--client-cert-allowed-hostname=a,b", "only one host"),
     ] {
-        let error = parse_args(&[&file.flag(), flag], &[]).expect_err(flag);
-        assert!(error.to_string().contains(reason), "{error}");
+        check_error_mentions(&[&file.flag(), flag], reason);
     }
 }

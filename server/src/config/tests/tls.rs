@@ -95,8 +95,7 @@ fn cipher_suites_are_the_named_ones_and_those_of_tls_1_3() {
     let (names, warnings) = suites("TLS_AES_128_GCM_SHA256");
     assert_eq!(names, [of_1_3[1]]);
     assert!(warnings.is_empty());
-    let error = parse_args(&["--cipher-suites=x"], &[]).expect_err("no suite");
-    assert!(error.to_string().contains("TLS_AES_128_GCM_SHA256"));
+    check_error_mentions(&["--cipher-suites=x"], "TLS_AES_128_GCM_SHA256");
 }
 
 #[test]
@@ -121,10 +120,6 @@ fn outgoing_certificates_and_peer_restrictions_are_validated() {
         "--tls-min-version=TLS1.3 is above --tls-max-version=TLS1.2",
     );
     for flag in ["--peer-crl-file=a", "--peer-cert-allowed-hostname=a"] {
-        let error = parse_args(&[flag], &[]).expect_err("peer URLs are http");
-        assert!(
-            error.to_string().contains("would protect nothing"),
-            "{error}"
-        );
+        check_error_mentions(&[flag], "would protect nothing");
     }
 }
