@@ -172,11 +172,11 @@ mod tests {
             }
         });
         let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).expect("a certificate");
-        let path = std::env::temp_dir().join(format!("quorate-proof-{port}.pem"));
-        std::fs::write(&path, ca.cert.pem()).expect("written");
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, ca.cert.pem()).expect("written");
         let verifier = Verifier {
             domain: "example.com".to_owned(),
-            trusted_ca: Some(path.clone()),
+            trusted_ca: Some(file.path().to_owned()),
         };
         let target = Target {
             host: "127.0.0.1".to_owned(),
@@ -184,8 +184,6 @@ mod tests {
             priority: 0,
             weight: 0,
         };
-        let checked = verifier.check(&target).await;
-        std::fs::remove_file(path).expect("still there");
-        assert!(checked.is_err());
+        assert!(verifier.check(&target).await.is_err());
     }
 }

@@ -406,30 +406,15 @@ fn state_hashes(survey: &Survey) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
 
     use super::super::finding::Severity;
     use super::*;
 
     fn compare(members: [&[(u64, &str)]; 2]) -> Finding {
         let reports = members.iter().zip(["a", "b"]).map(|(hashes, name)| {
-            let mut status = Box::<MemberStatus>::default();
-            status.state_hashes = hashes
-                .iter()
-                .map(|&(index, hash)| (index, hash.into()))
-                .collect();
-            let member = Member {
-                name: name.into(),
-                ..Member::default()
-            };
-            Report {
-                member,
-                state: State::Running {
-                    status,
-                    not_ready: None,
-                    metrics: Ok(String::new()),
-                },
-            }
+            let status = json!({ "stateHashes": hashes });
+            Report::of(json!({ "name": name }), status, None)
         });
         let survey = Survey {
             reports: reports.collect(),
@@ -440,13 +425,9 @@ mod tests {
 
     #[test]
     fn a_healthy_member_is_ready_has_caught_up_and_has_disk_space() {
-        let running = |id: &str, status, not_ready: Option<&str>| Report {
-            member: from_value(json!({ "id": id, "isLearner": id != "a" })).expect("a member"),
-            state: State::Running {
-                status: from_value(status).expect("a status"),
-                not_ready: not_ready.map(Into::into),
-                metrics: Ok(String::new()),
-            },
+        let running = |id: &str, status, not_ready| {
+            let member = json!({ "id": id, "isLearner": id != "a" });
+            Report::of(member, status, not_ready)
         };
         for (lag, free, not_ready, expected) in [
             (LAG_MAX, 1 << 20, None, true),
@@ -471,14 +452,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_cannot_read_its_snapshot_is_named_as_the_cause_of_a_lag() {
-        let running = |id: &str, status| Report {
-            member: from_value(json!({ "id": id, "name": id })).expect("a member"),
-            state: State::Running {
-                status: from_value(status).expect("a status"),
-                not_ready: None,
-                metrics: Ok(String::new()),
-            },
-        };
+        let running = |id: &str, status| Report::of(json!({ "id": id, "name": id }), status, None);
         let peers = json!([{ "id": "b", "lag": LAG_MAX + 1 }]);
         let leader = json!({ "leader": "a", "snapshotUnreadable": true, "peers": peers });
         let survey = Survey {

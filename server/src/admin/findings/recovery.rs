@@ -366,9 +366,9 @@ fn best_copy(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
 
-    use super::super::survey::{Report, State};
+    use super::super::survey::Report;
     use super::*;
 
     #[test]
@@ -394,14 +394,7 @@ mod tests {
         let logs = [("a", 2, 90, false), ("b", 3, 50, false), ("c", 4, 99, true)];
         let reports = logs.map(|(id, term, index, repairing)| {
             let status = json!({"lastTerm": term, "lastIndex": index, "repairing": repairing});
-            Report {
-                member: from_value(json!({ "id": id })).expect("a member"),
-                state: State::Running {
-                    status: from_value(status).expect("a status"),
-                    not_ready: None,
-                    metrics: Ok(String::new()),
-                },
-            }
+            Report::of(json!({ "id": id }), status, None)
         });
         let survey = Survey {
             reports: reports.into(),

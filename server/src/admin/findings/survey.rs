@@ -186,13 +186,10 @@ impl Member {
 impl Report {
     #[must_use]
     pub fn status(&self) -> Option<&MemberStatus> {
-        match &self.state {
-            State::Running { status, .. } => Some(status),
-            State::Unstarted
-            | State::Unsupported
-            | State::Unreachable { .. }
-            | State::NotQueried => None,
-        }
+        let State::Running { status, .. } = &self.state else {
+            return None;
+        };
+        Some(status)
     }
 
     pub(super) fn metrics(&self) -> Option<&str> {
@@ -216,5 +213,24 @@ impl Report {
         if not_ready.as_ref().is_none_or(|checks| {
             !checks.contains("read failed") && !checks.contains("member failed")
         }))
+    }
+}
+
+#[cfg(test)]
+impl Report {
+    /// A running member, from its entry in the member list and its status.
+    pub(super) fn of(
+        member: serde_json::Value,
+        status: serde_json::Value,
+        not_ready: Option<&str>,
+    ) -> Self {
+        Self {
+            member: serde_json::from_value(member).expect("a member"),
+            state: State::Running {
+                status: serde_json::from_value(status).expect("a status"),
+                not_ready: not_ready.map(Into::into),
+                metrics: Ok(String::new()),
+            },
+        }
     }
 }

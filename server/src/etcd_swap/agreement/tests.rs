@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_core::rng::Rng;
+
 use super::*;
 
 const NODES: u64 = 7;
@@ -12,7 +14,7 @@ fn a_swap_that_succeeds_has_every_acknowledged_write() {
     let seeds = std::env::var("QUORATE_SEEDS").map_or(500, |it| it.parse().expect("a number"));
     let (mut adoptions, mut changed, mut formed) = (0, 0, 0);
     for seed in 0..seeds {
-        let mut random = Random(seed);
+        let mut random = Random(Rng::new(seed));
         let etcd = Etcd::run(&mut random);
         // In every third swap one member never starts, so the swap need not finish.
         let absent = (seed % 3 == 0).then(|| random.below(NODES));
@@ -122,15 +124,11 @@ fn peer(id: u64, name: &str, has_started: bool) -> Peer {
     }
 }
 
-/// SplitMix64.
-struct Random(u64);
+struct Random(Rng);
 
 impl Random {
     fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ mixed >> 31) % end
+        self.0.next_u64() % end
     }
 
     fn index(&mut self, end: usize) -> usize {
