@@ -19,7 +19,6 @@ use crate::admission::{ChargeKind, Record};
 use crate::http::reply::Reply;
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
-use crate::telemetry::process::ProcessMetrics;
 
 pub(crate) const NO_DATA: &str = "this member has no quorum and no data; use another member";
 
@@ -88,14 +87,15 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
     let header = Header::of(&snapshot, app.node.cluster_id(), age.unwrap_or_default());
     // The download counts as a backup at its last chunk, unless the client will confirm the save.
     let is_counted = !head.headers.contains_key(CONFIRMS_SAVE);
-    let taken = is_counted.then(|| (Instant::now(), age.unwrap_or_default()));
-    let source = Source {
-        node: app.node.clone(),
-        process: Arc::clone(&app.process),
-        chunks: encode(header, snapshot.clone()),
-        unsent: Bytes::new(),
-        taken,
-    };
+    let mut taken_at = is_counted.then(Instant::now);
+    let (node, process) = (app.node.clone(), Arc::clone(&app.process));
+    let count_at_end = iter::from_fn(move || {
+        let elapsed = taken_at.take()?.elapsed();
+        let age = age.unwrap_or_default().saturating_add(elapsed);
+        process.health.record_snapshot(&node, age);
+        None
+    });
+    let source = Source::new(encode(header, snapshot.clone()).chain(count_at_end));
     let reply = (app.intake.streamer)
         .respond(&app.node, (Owner::Root, record), source, Some(snapshot))
         .await?;
@@ -112,26 +112,23 @@ async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
     Some(reply)
 }
 
-struct Source<I> {
+pub(crate) struct Source<I> {
     chunks: I,
     /// The rest of a chunk that a large value made too long.
     unsent: Bytes,
-    /// When the snapshot was taken, and its age then. `None` if the client confirms the save.
-    taken: Option<(Instant, Duration)>,
-    node: Node,
-    process: Arc<ProcessMetrics>,
+}
+
+impl<I> Source<I> {
+    pub(crate) const fn new(chunks: I) -> Self {
+        let unsent = Bytes::new();
+        Self { chunks, unsent }
+    }
 }
 
 impl<I: Iterator<Item = Vec<u8>> + Send + 'static> ChunkSource for Source<I> {
     fn next_chunk(&mut self) -> Option<Bytes> {
         if self.unsent.is_empty() {
-            let Some(chunk) = self.chunks.next() else {
-                let (taken_at, age) = self.taken.take()?;
-                let age = age.saturating_add(taken_at.elapsed());
-                self.process.health.record_snapshot(&self.node, age);
-                return None;
-            };
-            self.unsent = chunk.into();
+            self.unsent = self.chunks.next()?.into();
         }
         Some(self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES)))
     }

@@ -86,6 +86,7 @@ pub mod router;
 pub mod server;
 pub mod state;
 mod statefulset;
+mod sync;
 pub mod telemetry;
 pub mod tls;
 #[doc(hidden)]

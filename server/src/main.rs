@@ -41,25 +41,17 @@ fn main() -> ExitCode {
     } else {
         Program::Quorate
     };
-    let options = match config::parse_as(program, args, std::env::vars_os()) {
-        Ok(Invocation::Serve(options)) => *options,
-        Ok(Invocation::Gateway(options)) => {
-            return match run_gateway(*options) {
-                Ok(()) => ExitCode::SUCCESS,
-                Err(error) => fail(&error),
-            };
-        }
+    let result = match config::parse_as(program, args, std::env::vars_os()) {
+        Ok(Invocation::Serve(options)) => run(*options).map_err(|error| fail(&error)),
+        Ok(Invocation::Gateway(options)) => run_gateway(*options).map_err(|error| fail(&error)),
         Ok(Invocation::Print(text)) => {
             // Ignore a closed pipe, as with `| head`.
             let _ = io::stdout().write_all(text.as_bytes());
-            return ExitCode::SUCCESS;
+            Ok(())
         }
-        Err(error) => return fail(&error),
+        Err(error) => Err(fail(&error)),
     };
-    match run(options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error),
-    }
+    result.err().unwrap_or(ExitCode::SUCCESS)
 }
 
 /// Whether `arg` is one of `names` or a path to one, and not a flag like `--data-dir=/srv/etcd`.

@@ -16,13 +16,13 @@ use quorate_util::zones::resolvable;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+use crate::sync::stopping;
+
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 const INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(node: Node) {
-    let (mut leader, mut changes) = (node.leader_changes(), node.member_changes());
-    // The channel of membership changes closes when shutdown begins.
-    let shutdown = async { while changes.changed().await.is_ok() {} };
+    let mut leader = node.leader_changes();
     let probing = async {
         while leader.wait_for(Option::is_none).await.is_ok() {
             probe(&node).await;
@@ -30,7 +30,7 @@ pub(crate) async fn run(node: Node) {
         }
     };
     tokio::select! {
-        () = shutdown => {}
+        () = stopping(&node) => {}
         () = probing => {}
     }
 }

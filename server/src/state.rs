@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue};
 use quorate_core::session::Need;
@@ -18,9 +19,10 @@ use crate::auth::token::TokenLifetimes;
 use crate::calendar::Calendar;
 use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX, LocalReads, Options};
 use crate::http::access::AccessPolicy;
-use crate::http::body_reader::BodyReader;
+use crate::http::body_reader::{BodyReader, ByteBody, SMALL_DOCUMENT_BYTES_MAX};
 use crate::http::client_library::v2_failover;
 use crate::http::grpc_metadata::Metadata;
+use crate::http::reply::Failure;
 use crate::telemetry;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::logging::LogLevel;
@@ -99,6 +101,16 @@ impl App {
     /// which determines how soon a member that cannot keep up may send it to another member.
     pub(crate) fn node_for(&self, headers: &HeaderMap) -> Node {
         self.node.with_failover(v2_failover(headers))
+    }
+
+    /// Reads a request body that is a small JSON document.
+    pub(crate) async fn read_json(
+        &self,
+        head: &Parts,
+        body: impl ByteBody,
+    ) -> Result<Bytes, Failure> {
+        let body = (self.intake).read_document(head, body, SMALL_DOCUMENT_BYTES_MAX);
+        body.await.map_err(|error| Failure::bad(error.to_string()))
     }
 
     pub(crate) fn identify(&self, head: &Parts) {

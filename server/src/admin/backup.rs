@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::header::{self, HeaderValue};
+use http::header;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_backup::json::whole_number;
@@ -17,11 +16,13 @@ use quorate_runtime::Node;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 
+use super::history::uncached;
+use super::unavailable;
 use crate::admission::Record;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
-use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
-use crate::http::reply::{self, Failure, Reply};
+use crate::http::body_reader::ByteBody;
+use crate::http::reply::{self, Failure, Reply, with_header};
 use crate::state::App;
 
 /// `GET /admin/backup`: the state at one index, including every write acknowledged before.
@@ -57,13 +58,10 @@ pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> 
 
     let index = snapshot.revision().0;
     let reply = backup_stream::respond(app, head, Record::of(head), snapshot, age).await;
-    let mut reply = reply.ok_or_else(|| Failure::busy("too many large responses in progress"))?;
+    let reply = reply.ok_or_else(|| Failure::busy("too many large responses in progress"))?;
+    let reply = with_header(reply, header::CONTENT_TYPE, "application/octet-stream");
+    let mut reply = uncached(reply);
     let headers = reply.headers_mut();
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/octet-stream"),
-    );
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert("x-etcd-index", index.into());
     if let Some(age) = age {
         let milliseconds = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
@@ -96,10 +94,11 @@ async fn confirm_save(app: &App, head: &Parts) -> Result<Reply, Failure> {
 }
 
 /// `PUT /admin/index`: raises the v2 index to at least the given one, which clears the history.
-pub(crate) async fn advance_index<B>(app: &App, head: &Parts, body: B) -> Result<Reply, Failure>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+pub(crate) async fn advance_index(
+    app: &App,
+    head: &Parts,
+    body: impl ByteBody,
+) -> Result<Reply, Failure> {
     #[derive(Deserialize)]
     struct RequestBody {
         index: serde_json::Value,
@@ -111,11 +110,7 @@ where
         return Ok(reply::not_allowed("PUT"));
     }
     let permit = app.admit_root(head).await?;
-    let body = app
-        .intake
-        .read_document(head, body, SMALL_DOCUMENT_BYTES_MAX)
-        .await;
-    let body = body.map_err(|error| Failure::bad(error.to_string()))?;
+    let body = app.read_json(head, body).await?;
     let wanted = serde_json::from_slice::<RequestBody>(&body).ok();
     let index = wanted.and_then(|wanted| u64::try_from(whole_number(&wanted.index)?).ok());
     let Some(index @ ..=LIMIT) = index else {
@@ -146,8 +141,4 @@ where
         StatusCode::OK,
         format!("{{\"index\":{index}}}\n"),
     ))
-}
-
-pub(super) fn unavailable(error: RequestError) -> Failure {
-    Failure::busy(error.to_string())
 }

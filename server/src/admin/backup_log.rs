@@ -2,11 +2,10 @@
 //! and `/admin/log` for the Raft log entries after it. A member retains those entries for a limited
 //! time after each request to do so.
 
-use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::mpsc::sync_channel;
 use std::thread;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
@@ -18,12 +17,12 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tracing::info;
 
-use super::backup::unavailable;
+use super::unavailable;
 use crate::admission::{Limit, Record};
-use crate::backup_stream::reaches_quorum;
+use crate::backup_stream::{Source, reaches_quorum};
 use crate::http::reply::{self, Failure, Reply};
-use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
 use crate::state::App;
+use crate::sync::lock;
 
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
@@ -61,10 +60,7 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
     app.admit_root(head).await?;
 
     let (sender, chunks) = sync_channel(1);
-    let source = Source {
-        chunks,
-        unsent: Bytes::new(),
-    };
+    let source = Source::new(chunks.into_iter());
     let snapshot = Some(store.snapshot());
     // The encoder borrows the copy of the store, so a thread of its own holds both. It ends when
     // the response is dropped.
@@ -113,12 +109,12 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
             let reason = format!("{name:?} is neither a timeline nor none");
             return Err(Failure::bad(reason));
         }
-        *app.process.health.lost_timeline() = is_valid.then_some(name);
+        *lock(&app.process.health.lost_timeline) = is_valid.then_some(name);
     } else if head.method == Method::PUT
         && let Some(doubts) = parameter("doubts")
     {
         let doubts = String::from_iter(doubts.chars().take(DOUBTS_CHARS_MAX));
-        *app.process.health.backup_doubts() = doubts.lines().map(str::to_owned).collect();
+        *lock(&app.process.health.backup_doubts) = doubts.lines().map(str::to_owned).collect();
     } else if head.method == Method::PUT
         && let Some(alerts) = parameter("alerts")
     {
@@ -126,7 +122,7 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
         let names = alerts
             .lines()
             .filter(|it| it.chars().all(char::is_alphanumeric));
-        *app.process.health.backup_alerts() = names.map(str::to_owned).collect();
+        *lock(&app.process.health.backup_alerts) = names.map(str::to_owned).collect();
     } else if head.method == Method::PUT {
         let retained = app.node.retain_backup_log().await;
         retained.map_err(|error| Failure::busy(format!("cannot retain the log: {error}")))?;
@@ -141,9 +137,9 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let document = json!({
         "remainingSeconds": seconds,
         "restorableAgeSeconds": age,
-        "lostTimeline": *app.process.health.lost_timeline(),
-        "doubts": app.process.health.backup_doubts().join("\n"),
-        "alerts": app.process.health.backup_alerts().join("\n"),
+        "lostTimeline": *lock(&app.process.health.lost_timeline),
+        "doubts": lock(&app.process.health.backup_doubts).join("\n"),
+        "alerts": lock(&app.process.health.backup_alerts).join("\n"),
     });
     Ok(reply::json(StatusCode::OK, format!("{document}\n")))
 }
@@ -181,19 +177,4 @@ fn with_headers(
         headers.insert(name, value.try_into().expect("digits and dashes"));
     }
     reply
-}
-
-struct Source {
-    chunks: Receiver<Vec<u8>>,
-    /// The rest of a chunk that a large value made too long.
-    unsent: Bytes,
-}
-
-impl ChunkSource for Source {
-    fn next_chunk(&mut self) -> Option<Bytes> {
-        if self.unsent.is_empty() {
-            self.unsent = self.chunks.recv().ok()?.into();
-        }
-        Some(self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES)))
-    }
 }

@@ -71,7 +71,8 @@ pub(super) async fn serve(app: &App, root: Option<Reader>) -> Result<Reply, Fail
 /// `GET /admin/status`, of this member or of all that respond.
 pub(crate) async fn statuses(app: &App, head: &Parts, serves_v2: bool) -> Result<Reply, Failure> {
     if head.method != Method::GET || !collect::is_wanted(head)? {
-        return Ok(status::serve(app, head, serves_v2).await);
+        let served = status::serve(app, head, serves_v2).await;
+        return Ok(served.unwrap_or_else(|failure| failure.reply()));
     }
     let root = Some(Reader::new(None, app.admit_root(head).await?.auth()));
     let node = app.node.clone();

@@ -10,7 +10,6 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::config::mask_secrets;
-use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -68,13 +67,9 @@ where
     if let Err(denied) = app.admit_root(head).await {
         return Failure::from(denied).reply();
     }
-    let body = match app
-        .intake
-        .read_document(head, body, SMALL_DOCUMENT_BYTES_MAX)
-        .await
-    {
+    let body = match app.read_json(head, body).await {
         Ok(body) => body,
-        Err(error) => return Failure::bad(error.to_string()).reply(),
+        Err(failure) => return failure.reply(),
     };
     let wanted = match serde_json::from_slice::<RequestBody>(&body) {
         Ok(wanted) => wanted.level,

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::session::{Need, Permit};
@@ -13,9 +11,8 @@ use quorate_runtime::{Node, Owner, V3Error};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::history::{number, parameter, uncached};
-use super::limits;
-use super::reserve;
+use super::history::{key_parameter, number, parameter, uncached};
+use super::{limits, reserve, unavailable};
 use crate::admission::Record;
 use crate::auth::owner;
 use crate::http::reply::{self, Failure, Reply};
@@ -40,8 +37,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     authorizer.admit_any(Need::User).await?;
     let _charge = reserve(head, WORKING_BYTES).await?;
     let has_quorum = matches!(timeout(CATCH_UP_TIMEOUT, node.catch_up()).await, Ok(Ok(())));
-    let snapshot = node.snapshot().await;
-    let snapshot = snapshot.map_err(|error| Failure::busy(error.to_string()))?;
+    let snapshot = node.snapshot().await.map_err(unavailable)?;
     // Catching up may have enabled authentication or revoked a permission.
     let permit = authorizer.admit_any(Need::User).await?;
     let owner = owner::of_permit(&permit, Record::of(head).and_then(Record::client));
@@ -81,14 +77,12 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
 }
 
 fn parse_query(head: &Parts) -> Result<SpaceQuery, Failure> {
-    // A `+` that the client did not escape arrives as a space.
-    let base64 = |text: &str| STANDARD.decode(text.replace(' ', "+")).ok();
     let up_to = |name, most: usize| {
         let parse = |text: &str| number(text).filter(|&it: &usize| it <= most);
         parameter(head, name, &format!("0 to {most}"), parse)
     };
     Ok(SpaceQuery {
-        prefix: parameter(head, "prefix", "URL-encoded base64", base64)?.unwrap_or_default(),
+        prefix: key_parameter(head, "prefix")?.unwrap_or_default(),
         depth: up_to("depth", DEPTH_MAX)?.unwrap_or(2),
         limit: up_to("limit", LIMIT_MAX)?.unwrap_or(20),
     })

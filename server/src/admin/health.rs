@@ -62,15 +62,11 @@ pub(crate) fn is_liveness(target: &str) -> bool {
 
 /// `GET /health` without parameters.
 pub async fn health(app: &App, method: &Method) -> Reply {
-    counted_health(app, method, "").await
+    health_with_query(app, method, "").await
 }
 
 /// `GET /health`, with etcd's parameters `serializable` and `exclude`.
-pub(crate) async fn health_with_query(app: &App, head: &Parts) -> Reply {
-    counted_health(app, &head.method, head.uri.query().unwrap_or_default()).await
-}
-
-async fn counted_health(app: &App, method: &Method, query: &str) -> Reply {
+pub(crate) async fn health_with_query(app: &App, method: &Method, query: &str) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
     }

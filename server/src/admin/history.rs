@@ -9,7 +9,7 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use base64::write::EncoderWriter;
-use http::header::{self, HeaderValue};
+use http::header;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_backup::feed::CLUSTER_ID;
@@ -63,19 +63,19 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
         query.from = from.unwrap_or(HistoryPosition::new(oldest, 0));
         if query.from.revision < oldest {
             let is_retained = query.from.revision >= view.oldest;
-            return Ok(gone(query.from.revision, oldest, is_retained));
+            return gone(query.from.revision, oldest, is_retained);
         }
         let page = match history.page(&query) {
             Ok(page) => page,
-            Err(lost) => return Ok(gone(query.from.revision, lost.oldest, false)),
+            Err(lost) => return gone(query.from.revision, lost.oldest, false),
         };
         let capacity = 128 + page.bytes / 3 * 4;
         let mut out = Vec::with_capacity(capacity);
         write_page(&mut out, history, &page, oldest, &query);
         out.shrink_to_fit();
-        Ok(reply::json(StatusCode::OK, out))
+        reply::json(StatusCode::OK, out)
     });
-    let reply: Result<Reply, Failure> = read.await.map_err(unavailable)?;
+    let reply = read.await.map_err(unavailable)?;
     // Catching up may have enabled authentication or revoked a permission.
     let need = if is_root {
         Need::Root
@@ -83,7 +83,7 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
         Need::Range(&keys)
     };
     authorizer.admit_any(need).await?;
-    let mut reply = uncached(reply?);
+    let mut reply = uncached(reply);
     let cluster_id = app.cluster_id.clone();
     reply.headers_mut().insert(CLUSTER_ID, cluster_id);
     Ok(reply)
@@ -161,12 +161,9 @@ fn ambiguous(at: i64, first: Option<i64>, second: i64) -> Reply {
 }
 
 fn parse_query(head: &Parts) -> Result<(HistoryQuery, Option<HistoryPosition>), Failure> {
-    const BASE64: &str = "URL-encoded base64";
-    // A `+` that the client did not escape arrives as a space.
-    let base64 = |text: &str| STANDARD.decode(text.replace(' ', "+")).ok();
-    let key = parameter(head, "key", BASE64, base64)?;
+    let key = key_parameter(head, "key")?;
     let key = key.ok_or_else(|| Failure::bad("missing key=, the first key in base64"))?;
-    let end = parameter(head, "range_end", BASE64, base64)?.unwrap_or_default();
+    let end = key_parameter(head, "range_end")?.unwrap_or_default();
     let from = parameter(head, "from", "a revision, or a page's next", |text| {
         let (revision, offset) = text.split_once('.').unwrap_or((text, "0"));
         Some(HistoryPosition::new(number(revision)?, number(offset)?))
@@ -197,6 +194,12 @@ pub(super) fn parameter<T>(
     };
     let invalid = || Failure::bad(format!("invalid {name}={text:.100}: expected {expected}"));
     parse(&text).map(Some).ok_or_else(invalid)
+}
+
+pub(super) fn key_parameter(head: &Parts, name: &str) -> Result<Option<Vec<u8>>, Failure> {
+    // A `+` that the client did not escape arrives as a space.
+    let decode = |text: &str| STANDARD.decode(text.replace(' ', "+")).ok();
+    parameter(head, name, "URL-encoded base64", decode)
 }
 
 pub(super) fn number<T: FromStr>(text: &str) -> Option<T> {
@@ -307,10 +310,8 @@ fn date(unix_ms: i64) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-pub(super) fn uncached(mut reply: Reply) -> Reply {
-    let no_store = HeaderValue::from_static("no-store");
-    reply.headers_mut().insert(header::CACHE_CONTROL, no_store);
-    reply
+pub(super) fn uncached(reply: Reply) -> Reply {
+    reply::with_header(reply, header::CACHE_CONTROL, "no-store")
 }
 
 fn unavailable(error: V3Error) -> Failure {

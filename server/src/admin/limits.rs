@@ -1,8 +1,5 @@
 //! `/admin/limits`: lists, sets and removes rules. Also their metrics.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use prometheus_client::metrics::counter::Counter;
@@ -15,17 +12,14 @@ use quorate_core::store::{Allowance, Auth, AuthEdit, Rule, Subject};
 use quorate_storage::metrics;
 use serde_json::{Map, Value, json};
 
-use super::history::{parameter, uncached};
+use super::history::{key_parameter, parameter, uncached};
 use crate::auth::driver::{proposed, try_catch_up};
-use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
+use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::usage::RuleUse;
 
-pub(crate) async fn serve<B>(app: &App, head: &Parts, body: B) -> Result<Reply, Failure>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+pub(crate) async fn serve(app: &App, head: &Parts, body: impl ByteBody) -> Result<Reply, Failure> {
     let rules = match head.method {
         Method::GET => {
             let authorizer = app.authorizer(head);
@@ -36,9 +30,7 @@ where
         }
         Method::PUT => {
             app.admit_root(head).await?;
-            let body = (app.intake).read_document(head, body, SMALL_DOCUMENT_BYTES_MAX);
-            let body = body.await.map_err(|it| Failure::bad(it.to_string()))?;
-            set(app, head, &body).await?
+            set(app, head, &app.read_json(head, body).await?).await?
         }
         Method::DELETE => {
             app.admit_root(head).await?;
@@ -95,9 +87,7 @@ async fn describe(app: &App, subject: &Subject) -> Vec<RuleUse> {
 }
 
 fn parse_subject(head: &Parts) -> Result<Subject, Failure> {
-    // A `+` that the client did not escape arrives as a space.
-    let base64 = |text: &str| STANDARD.decode(text.replace(' ', "+")).ok();
-    let prefix = parameter(head, "prefix", "URL-encoded base64", base64)?;
+    let prefix = key_parameter(head, "prefix")?;
     let user = parameter(head, "user", "a name", |it| Some(it.to_owned()))?;
     match (prefix, user) {
         (Some(prefix), None) => Ok(Subject::Prefix(prefix.into())),

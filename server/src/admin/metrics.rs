@@ -19,6 +19,7 @@ use super::{cluster_health, reserve};
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
+use crate::sync::stopping;
 use crate::telemetry::scrape::Scraper;
 
 const RESPONSE_BYTES: usize = 128 << 10;
@@ -61,8 +62,7 @@ pub(crate) async fn findings(app: &App, head: &Parts, serves_v2: bool) -> Result
 
 /// Samples the counters that the health checks read, until the member stops.
 pub(crate) async fn sample(app: Arc<App>) {
-    let mut changes = app.node.member_changes();
-    let mut shutdown = pin!(async { while changes.changed().await.is_ok() {} });
+    let mut shutdown = pin!(stopping(&app.node));
     while timeout(SAMPLE_INTERVAL, &mut shutdown).await.is_err() {
         let node = app.node.clone();
         if let Ok(text) = spawn_blocking(move || counters(&node.metrics().encode())).await {

@@ -20,6 +20,7 @@ pub(crate) mod top;
 pub(crate) mod traffic;
 
 use http::request::Parts;
+use quorate_core::RequestError;
 
 use crate::admission::{Charge, ChargeKind, Record};
 use crate::http::reply::Failure;
@@ -30,4 +31,8 @@ async fn reserve(head: &Parts, bytes: usize) -> Result<Option<Charge>, Failure> 
     };
     let charge = record.reserve(ChargeKind::Brief, bytes).await;
     charge.map(Some).map_err(|it| Failure::busy(it.to_string()))
+}
+
+fn unavailable(error: RequestError) -> Failure {
+    Failure::busy(error.to_string())
 }

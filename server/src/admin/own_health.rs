@@ -2,7 +2,7 @@
 //! and the metric `quorate_health` for the alerts.
 
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use http::StatusCode;
 use prometheus_client::metrics::family::Family;
@@ -13,7 +13,7 @@ use quorate_core::{NodeId, RequestError};
 use quorate_runtime::encode_metrics;
 use serde_json::json;
 
-use super::findings::{Finding, Member, Report, Severity, State, Survey, assess};
+use super::findings::{Finding, Member, Report, State, Survey, assess};
 use super::health::{ReadCheck, failed_checks};
 use super::status::MemberStatus;
 use super::{limits, status, top};
@@ -127,12 +127,7 @@ impl OwnSurvey {
         for (check, severity) in worst {
             family
                 .get_or_create(&[("check", check)])
-                .set(match severity {
-                    Severity::Ok => 0,
-                    Severity::Unknown => 1,
-                    Severity::Warning => 2,
-                    Severity::Failure => 3,
-                });
+                .set(severity as i64);
         }
         let mut registry = Registry::default();
         registry.register(
@@ -160,10 +155,9 @@ pub(super) fn member(membership: &Membership, id: NodeId, name: String, is_root:
 }
 
 pub(super) fn survey(reports: Vec<Report>) -> Survey {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
     Survey {
         reports,
-        now: now.unwrap_or_default().as_secs(),
+        now: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
         ..Survey::default()
     }
 }

@@ -5,7 +5,6 @@
 //! history is deleted in whole slices. The preview reports that as `through`, for a `POST` to
 //! confirm.
 
-use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_backup::json::whole_number;
@@ -19,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tracing::info;
 
-use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
+use super::unavailable;
+use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 
@@ -58,10 +58,7 @@ impl PurgeProgress {
     }
 }
 
-pub(crate) async fn serve<B>(app: &App, head: &Parts, body: B) -> Result<Reply, Failure>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+pub(crate) async fn serve(app: &App, head: &Parts, body: impl ByteBody) -> Result<Reply, Failure> {
     if head.method != Method::GET && head.method != Method::POST {
         return Ok(reply::not_allowed("GET,POST"));
     }
@@ -71,11 +68,7 @@ where
         let mut parameters = head.uri.query().unwrap_or_default().split('&');
         parameters.find_map(|it| it.strip_prefix("revision=").map(Value::from))
     } else {
-        let body = app
-            .intake
-            .read_document(head, body, SMALL_DOCUMENT_BYTES_MAX)
-            .await;
-        let body = body.map_err(|error| Failure::bad(error.to_string()))?;
+        let body = app.read_json(head, body).await?;
         let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
         if let Some(through) = document.get("through") {
             let invalid = || Failure::bad("`through` must be a whole number");
@@ -84,7 +77,7 @@ where
         document.get("revision").cloned()
     };
     let node = &app.node;
-    node.catch_up().await.map_err(|error| unavailable(&error))?;
+    node.catch_up().await.map_err(unavailable)?;
     // Catching up may have enabled authentication or revoked the role.
     let permit = app.admit_root(head).await?;
     node.v3_ready().await.map_err(rejected)?;
@@ -96,7 +89,7 @@ where
         let extent = node.purge_extent(revision).await;
         json!({
             "revision": revision.to_string(),
-            "through": extent.map_err(|error| unavailable(&error))?.to_string(),
+            "through": extent.map_err(unavailable)?.to_string(),
             "current": current.to_string(),
             "raisesFormat": raises_format,
         })
@@ -110,7 +103,7 @@ where
         let purged = node.v3(Request::Purge(revision).into(), Some(permit.at()));
         purged.await.map_err(rejected)?;
         let diagnostics = node.diagnostics().await;
-        let status = diagnostics.map_err(|error| unavailable(&error))?.purge;
+        let status = diagnostics.map_err(unavailable)?.purge;
         let purge = status.ok_or_else(|| Failure::busy(UNKNOWN_OUTCOME))?.purge;
         info!(revision, through = purge.revision, "purged history");
         json!({
@@ -146,7 +139,7 @@ fn check_revision(wanted: Option<&Value>, current: i64) -> Result<i64, Failure> 
 /// may have been closed since the preview, with later revisions in it.
 async fn check_extent(node: &Node, revision: i64, confirmed: i64) -> Result<(), Failure> {
     let extent = node.purge_extent(revision).await;
-    let extent = extent.map_err(|error| unavailable(&error))?;
+    let extent = extent.map_err(unavailable)?;
     if extent <= confirmed {
         return Ok(());
     }
@@ -179,7 +172,7 @@ async fn raise_format(node: &Node) -> Result<(), Failure> {
             names.join(", ")
         )));
     }
-    Err(unavailable(&error))
+    Err(unavailable(error))
 }
 
 fn conflict(advice: &str) -> Failure {
@@ -196,10 +189,6 @@ fn rejected(error: V3Error) -> Failure {
             Failure::busy(UNKNOWN_OUTCOME)
         }
         V3Error::Rejected(error) => Failure::bad(error.to_string()),
-        V3Error::Request(error) => unavailable(&error),
+        V3Error::Request(error) => unavailable(error),
     }
-}
-
-fn unavailable(error: &RequestError) -> Failure {
-    Failure::busy(error.to_string())
 }

@@ -12,6 +12,7 @@ use super::{cluster_health, top, traffic};
 use crate::admission::Budget;
 use crate::auth::owner;
 use crate::state::App;
+use crate::sync::stopping;
 
 /// Enough for all that the members of a large cluster may ask at once.
 const CONCURRENT_MAX: usize = 64;
@@ -23,7 +24,6 @@ pub(crate) async fn serve(
     budget: Arc<Budget>,
     serves_v2: bool,
 ) {
-    let mut changes = app.node.member_changes();
     let (app, budget) = (&app, &budget);
     let handle = |query: MemberQuery| async move {
         let mut reply = query.reply;
@@ -37,7 +37,7 @@ pub(crate) async fn serve(
     let queries = stream::poll_fn(|context| queries.poll_recv(context));
     tokio::select! {
         () = queries.for_each_concurrent(CONCURRENT_MAX, handle) => {}
-        () = async { while changes.changed().await.is_ok() {} } => {}
+        () = stopping(&app.node) => {}
     }
 }
 

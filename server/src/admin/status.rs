@@ -5,17 +5,17 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use http::request::Parts;
 use http::{Method, StatusCode};
-use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
 use quorate_runtime::{Diagnostics, View};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::admin::purge::PurgeProgress;
-use crate::admin::top;
+use crate::admin::{top, unavailable};
 use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
+use crate::sync::lock;
 pub use crate::telemetry::recent::LoggedError;
 use crate::telemetry::recent::{self, WINDOW};
 use crate::usage::{Report, RuleUse};
@@ -187,27 +187,17 @@ impl MemberStatus {
     }
 }
 
-pub(crate) async fn serve(app: &App, head: &Parts, serves_v2: bool) -> Reply {
+pub(super) async fn serve(app: &App, head: &Parts, serves_v2: bool) -> Result<Reply, Failure> {
     if head.method != Method::GET {
-        return reply::not_allowed("GET");
+        return Ok(reply::not_allowed("GET"));
     }
-    if let Err(denied) = app.admit_root(head).await {
-        return Failure::from(denied).reply();
-    }
-    match collect(app, serves_v2).await {
-        Ok(status) => {
-            let document = serde_json::to_string(&status).expect("strings and numbers");
-            reply::json(StatusCode::OK, document + "\n")
-        }
-        Err(error) => Failure::busy(error.to_string()).reply(),
-    }
-}
-
-async fn collect(app: &App, serves_v2: bool) -> Result<MemberStatus, RequestError> {
-    let (view, diagnostics) = (app.node.view().await?, app.node.diagnostics().await?);
+    app.admit_root(head).await?;
+    let view = app.node.view().await.map_err(unavailable)?;
+    let diagnostics = app.node.diagnostics().await.map_err(unavailable)?;
     let mut status = describe(app, &view, &diagnostics, serves_v2).await;
     status.load = Some(top::for_doctor(app, true));
-    Ok(status)
+    let document = serde_json::to_string(&status).expect("strings and numbers");
+    Ok(reply::json(StatusCode::OK, document + "\n"))
 }
 
 pub(super) async fn describe(
@@ -263,13 +253,13 @@ pub(super) async fn describe(
         disk_full: disk.is_full,
         wal_disk_bytes: disk.wal_space,
         misplaced_log: (node.misplaced_log()).map(|it| (it.problem.clone(), it.remedy.clone())),
-        forced_from: inputs.forced_from().cloned(),
+        forced_from: inputs.forced_from.get().cloned(),
         quota_exceeded: node.is_quota_exceeded(),
         backup_expected: retention != Ok(Duration::ZERO),
-        lost_timeline: inputs.lost_timeline().clone(),
-        doubts: inputs.doubts(),
-        backup_doubts: inputs.backup_doubts().clone(),
-        backup_alerts: inputs.backup_alerts().clone(),
+        lost_timeline: lock(&inputs.lost_timeline).clone(),
+        doubts: inputs.doubts.get().cloned().unwrap_or_default(),
+        backup_doubts: lock(&inputs.backup_doubts).clone(),
+        backup_alerts: lock(&inputs.backup_alerts).clone(),
         leader_priority: Some(diagnostics.leader_priority),
         recent_elections: Some(diagnostics.recent_elections),
         oldest_disk_operation_seconds: Some(disk.oldest_operation.as_secs_f64()),
@@ -279,7 +269,7 @@ pub(super) async fn describe(
         clock_seconds: UNIX_EPOCH.elapsed().ok().map(|it| it.as_secs()),
         counters_ten_minutes_ago: Some(inputs.counters.before(now, WINDOW)),
         counters_one_minute_ago: inputs.counters.before(now, Duration::from_secs(60)),
-        client_certificates_required: Some(inputs.requires_certificates()),
+        client_certificates_required: Some(inputs.requires_certificates.get() == Some(&true)),
         load: None,
         limits,
         auth_enabled: auth.is_enabled(),

@@ -20,6 +20,7 @@ use crate::admission::{Budget, Record};
 use crate::auth::owner;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
+use crate::sync::stopping;
 use crate::telemetry::process::{busy_times, cpu_time};
 use crate::usage::{FRAME, KEPT, Report, Vitals};
 
@@ -124,8 +125,6 @@ pub(super) fn for_doctor(app: &App, is_root: bool) -> Report {
 }
 
 pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
-    let mut changes = app.node.member_changes();
-    let shutdown = async { while changes.changed().await.is_ok() {} };
     let sampling = async {
         let mut last = Meters::read(&app.node);
         loop {
@@ -147,7 +146,7 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
         }
     };
     tokio::select! {
-        () = shutdown => {}
+        () = stopping(&app.node) => {}
         // It ends only if its blocking task fails.
         None::<()> = sampling => {}
     }

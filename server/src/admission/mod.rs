@@ -39,10 +39,9 @@ mod rules;
 mod work;
 pub(crate) mod write_window;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 #[doc(hidden)]
 pub use crate::compat::authorization::*;
+pub(crate) use crate::sync::lock;
 pub(crate) use budget::{Budget, address_key};
 pub(crate) use charge::{Charge, Refused, attach};
 pub(crate) use outdated::{Outdated, Sample};
@@ -51,8 +50,3 @@ pub(crate) use record::{Record, User};
 pub(crate) use report::{Action, LIMIT_HEADER, Limit, RULE_HEADER};
 pub(crate) use rules::{Rules, Stopped};
 pub(crate) use work::{Bulky, offload_future};
-
-/// Locks `mutex` even if it is poisoned, so that one request's panic does not fail all later ones.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

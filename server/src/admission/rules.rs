@@ -16,6 +16,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::{Action, Limit, Record, lock};
+use crate::sync::stopping;
 use crate::usage::RuleUse;
 
 /// The requests that wait for a rate hold at most an eighth of the client memory budget. That is
@@ -108,13 +109,11 @@ impl Rules {
             .map_or(0, |it| record.facts(|facts| it.sender(facts)));
         let demand = demand.sent_by(client, record.client().map_or(0, |it| it.port().into()));
         if let Some((_queued, verdict)) = self.enqueue(node, record, &demand)? {
-            let (since, mut changes) = (record.age(), node.member_changes());
+            let since = record.age();
             let given_up = GivenUp(record, since);
-            // The channel closes when the member stops.
-            let shutdown = async { while changes.changed().await.is_ok() {} };
             let verdict = tokio::select! {
                 Ok(verdict) = verdict => verdict,
-                () = shutdown => return Err(Stopped::Request(RequestError::Stopping)),
+                () = stopping(node) => return Err(Stopped::Request(RequestError::Stopping)),
                 // The client has closed its side of the connection, so it has most likely given up.
                 // Its request must not use up the rate that later requests wait for.
                 () = record.input_end().wait() => return Err(Stopped::Request(RequestError::Busy)),

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use quorate_backup::feed::now_ms;
 use quorate_core::session::Identity;
 use quorate_core::store::Auth;
 use quorate_runtime::{LogThrottle, Node};
@@ -111,7 +112,7 @@ impl<'a> UnverifiedJwt<'a> {
 impl Claims {
     /// Whether this member's clock is within the token's lifetime. etcd allows no leeway either.
     pub(super) fn is_current(&self) -> bool {
-        let now = token::now_millis() as f64 / 1000.0;
+        let now = now_ms() as f64 / 1000.0;
         self.exp.is_none_or(|end| now < end) && self.nbf.is_none_or(|start| start <= now)
     }
 
@@ -284,7 +285,7 @@ pub(crate) fn issue(
         return Ok(None);
     };
     let header = json!({"alg": key.method(), "typ": "JWT"});
-    let end = Duration::from_millis(token::now_millis()).saturating_add(ttl);
+    let end = Duration::from_millis(now_ms()).saturating_add(ttl);
     let claims = json!({
         "exp": end.as_secs(),
         "revision": node.auth().revision(),

@@ -31,6 +31,7 @@ use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use bcrypt::HashParts;
+use quorate_util::random;
 use ring::hmac;
 use tokio::sync::OwnedMutexGuard;
 
@@ -134,10 +135,8 @@ impl Default for Passwords {
 
 impl Passwords {
     pub(crate) fn new(tokens: TokenLifetimes, jwts: Option<JwtVerifier>) -> Self {
-        let random = ring::rand::SystemRandom::new();
-        let key = hmac::Key::generate(hmac::HMAC_SHA256, &random);
         Self(Arc::new(Shared {
-            key: key.expect("the system has random numbers"),
+            key: hmac::Key::new(hmac::HMAC_SHA256, &random::bytes::<32>()),
             name_hasher: RandomState::new(),
             queues: std::array::from_fn(|_| Queue::default()),
             first_attempts: std::array::from_fn(|_| Queue::default()),
@@ -261,10 +260,6 @@ impl Passwords {
 
     /// Hashes a new password for storage. A value that is already a hash is returned unchanged, so
     /// that users can be imported.
-    ///
-    /// # Errors
-    ///
-    /// See [`PasswordError`].
     pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
         if is_hash(&password)? {
             return Ok(password);

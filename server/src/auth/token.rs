@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use quorate_backup::feed::now_ms;
 use quorate_core::store::{Auth, AuthEdit};
 use quorate_runtime::Node;
 use quorate_util::random;
@@ -81,7 +82,7 @@ impl TokenLifetimes {
 
     /// Records a use of `token`. Returns false if it has expired.
     pub(super) fn touch(&self, token: &Token, node: &Node) -> bool {
-        self.touch_at(token, now_millis(), || token.verify(&node.auth()).is_some())
+        self.touch_at(token, now_ms(), || token.verify(&node.auth()).is_some())
     }
 
     fn touch_at(&self, token: &Token, now: u64, is_genuine: impl FnOnce() -> bool) -> bool {
@@ -132,7 +133,7 @@ impl Extensions {
 
 /// Signs a token. `None` if the user or the signing key does not exist.
 pub(crate) fn issue(auth: &Auth, user: &str, ttl: Duration) -> Option<String> {
-    let expiry = now_millis().saturating_add(millis(ttl));
+    let expiry = now_ms().saturating_add(millis(ttl));
     let (key, message) = signing_input(auth, user, expiry)?;
     let signature = BASE64.encode(hmac::sign(&key, message.as_bytes()));
     Some(format!("{}.{expiry}.{signature}", BASE64.encode(user)))
@@ -148,10 +149,6 @@ pub(super) fn signing_input(auth: &Auth, user: &str, expiry: u64) -> Option<(hma
     let key = hmac::Key::new(hmac::HMAC_SHA256, auth.token_secret()?);
     let hash = &auth.users().get(user)?.password;
     Some((key, format!("{expiry}.{}.{user}{hash}", user.len())))
-}
-
-pub(super) fn now_millis() -> u64 {
-    millis(UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
 fn millis(duration: Duration) -> u64 {

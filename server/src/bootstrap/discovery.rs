@@ -376,7 +376,7 @@ impl Discovery {
     async fn withdraw(&mut self, id: &str) {
         match &mut self.service {
             Service::V2(service) => {
-                let _ = service.request(Method::DELETE, &format!("/{id}"), "").await;
+                service.request(Method::DELETE, &format!("/{id}"), "").await;
             }
             Service::V3(service) => {
                 let _ = service.delete(id).await;
@@ -425,7 +425,7 @@ impl V2Service {
     }
 
     async fn size(&self) -> Result<Option<String>, DiscoveryError> {
-        let size = self.request(Method::GET, "/_config/size", "").await?;
+        let size = self.request(Method::GET, "/_config/size", "").await;
         if size.error() == Some(KEY_NOT_FOUND) {
             return Ok(None);
         }
@@ -434,7 +434,7 @@ impl V2Service {
     }
 
     async fn entries(&self) -> Result<(Vec<Entry>, u64), DiscoveryError> {
-        let listing = self.request(Method::GET, "", "").await?;
+        let listing = self.request(Method::GET, "", "").await;
         let nodes = self.node(&listing)?["nodes"].as_array();
         let entries = nodes.into_iter().flatten().map(|node| self.entry(node));
         Ok((entries.collect::<Result<_, _>>()?, listing.index))
@@ -445,7 +445,7 @@ impl V2Service {
             .append_pair("value", value)
             .finish();
         let path = format!("/{id}?prevExist={is_update}");
-        let written = self.request(Method::PUT, &path, &form).await?;
+        let written = self.request(Method::PUT, &path, &form).await;
         // The key exists if an earlier attempt succeeded but its response was lost.
         if !is_update && written.error() == Some(KEY_EXISTS) {
             return Ok(());
@@ -463,18 +463,13 @@ impl V2Service {
         matches!(response.await, Ok(response) if response.status == StatusCode::OK)
     }
 
-    async fn request(
-        &self,
-        method: Method,
-        path: &str,
-        form: &str,
-    ) -> Result<ApiResponse, DiscoveryError> {
+    async fn request(&self, method: Method, path: &str, form: &str) -> ApiResponse {
         let url = format!("{}{path}", self.url);
         let mut backoff = BACKOFF_INITIAL;
         loop {
             let response = self.request_with_redirects(method.clone(), &url, form, TIMEOUT);
             let reason = match response.await {
-                Ok(response) if !response.status.is_server_error() => return Ok(response),
+                Ok(response) if !response.status.is_server_error() => return response,
                 Ok(response) => response.status.to_string(),
                 Err(error) => error,
             };
@@ -547,14 +542,6 @@ impl Candidate {
     fn members(&self) -> BTreeMap<String, Vec<String>> {
         BTreeMap::from([(self.name.clone(), self.peer_urls.clone())])
     }
-
-    fn entry(&self) -> Entry {
-        Entry {
-            id: self.id.clone(),
-            created: 0,
-            members: self.members(),
-        }
-    }
 }
 
 impl Registrations {
@@ -571,7 +558,7 @@ impl Registrations {
             if initial_members.len() < self.size
                 && initial_members
                     .iter()
-                    .all(|one| one.conflict(entry).is_none())
+                    .all(|one| one.conflict(&entry.members).is_none())
             {
                 initial_members.push(entry);
             }
@@ -580,15 +567,16 @@ impl Registrations {
     }
 
     fn conflict_with_earlier(&self, candidate: &Candidate) -> Option<String> {
-        let own = candidate.entry();
-        let mut before = self.entries.iter().take_while(|entry| entry.id != own.id);
-        before.find_map(|entry| entry.conflict(&own))
+        let mut before = self
+            .entries
+            .iter()
+            .take_while(|entry| entry.id != candidate.id);
+        before.find_map(|entry| entry.conflict(&candidate.members()))
     }
 
     fn conflict_with_any(&self, candidate: &Candidate) -> Option<String> {
-        let own = candidate.entry();
-        let mut others = self.entries.iter().filter(|entry| entry.id != own.id);
-        others.find_map(|entry| entry.conflict(&own))
+        let mut others = self.entries.iter().filter(|entry| entry.id != candidate.id);
+        others.find_map(|entry| entry.conflict(&candidate.members()))
     }
 }
 
@@ -607,18 +595,11 @@ impl Entry {
         })
     }
 
-    fn conflict(&self, other: &Self) -> Option<String> {
-        let same_name = other
-            .members
-            .keys()
-            .find(|name| self.members.contains_key(*name));
-        same_name
-            .map(|name| format!("the name {name:?}"))
-            .or_else(|| {
-                let mut urls = other.members.values().flatten();
-                let is_ours =
-                    |url: &&String| self.members.values().flatten().any(|own| own == *url);
-                urls.find(is_ours).cloned()
-            })
+    fn conflict(&self, others: &BTreeMap<String, Vec<String>>) -> Option<String> {
+        if let Some(name) = others.keys().find(|name| self.members.contains_key(*name)) {
+            return Some(format!("the name {name:?}"));
+        }
+        let is_ours = |url: &&String| self.members.values().flatten().any(|own| own == *url);
+        others.values().flatten().find(is_ours).cloned()
     }
 }

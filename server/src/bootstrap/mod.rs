@@ -98,8 +98,10 @@ async fn discover_members(
         // Check first, so that a member that finds the cluster full creates no data directory.
         discovery.check_not_full(cluster).await?;
     }
+    let member = member.clone();
+    let disk = spawn_blocking(move || quorate_runtime::disk_id(&member)).await;
     let candidate = Candidate {
-        id: disk_id(member).await?,
+        id: disk.map_err(std::io::Error::from)??.to_string(),
         name: cluster.name.clone(),
         peer_urls: cluster.peer_urls.clone(),
     };
@@ -108,10 +110,4 @@ async fn discover_members(
     let mut found = cluster.founded_by(members, cluster.name.clone(), listed_in)?;
     found.token = discovery.token;
     Ok(found)
-}
-
-async fn disk_id(member: &quorate_runtime::Options) -> Result<String, BootstrapError> {
-    let member = member.clone();
-    let disk = spawn_blocking(move || quorate_runtime::disk_id(&member)).await;
-    Ok(disk.map_err(std::io::Error::from)??.to_string())
 }

@@ -130,10 +130,7 @@ async fn targets(
     let service = |kind: &str| format!("{kind}-server{ssl}{dash}{name}");
     match dns.targets(&service("quorate"), domain).await {
         Ok(found) => Ok(found.all),
-        Err(_) => dns
-            .targets(&service("etcd"), domain)
-            .await
-            .map(|found| found.all),
+        Err(_) => Ok(dns.targets(&service("etcd"), domain).await?.all),
     }
 }
 

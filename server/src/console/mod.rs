@@ -127,8 +127,7 @@ pub(crate) fn serve(head: &Parts, path: &[u8]) -> Reply {
         // Cached modules could mix two versions after an upgrade.
         (header::CACHE_CONTROL, "no-cache"),
     ] {
-        let value = HeaderValue::from_static(value);
-        reply.headers_mut().insert(name, value);
+        reply = reply::with_header(reply, name, value);
     }
     reply
 }

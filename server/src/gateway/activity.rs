@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, Join, ReadBuf, join};
@@ -10,17 +10,14 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::time::Instant;
 
+use crate::sync::lock;
+
 #[derive(Debug, Default)]
 pub(super) struct LastActivity(Mutex<Option<Instant>>);
 
 impl LastActivity {
     pub(super) fn last(&self) -> Option<Instant> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn record(&self) {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *last = Some(Instant::now());
+        *lock(&self.0)
     }
 }
 
@@ -47,7 +44,7 @@ impl AsyncRead for TrackedReader<'_> {
         let polled = Pin::new(&mut self.reader).poll_read(context, buffer);
         if polled.is_ready() {
             // End of stream and errors count as activity too.
-            self.activity.record();
+            *lock(&self.activity.0) = Some(Instant::now());
         }
         polled
     }

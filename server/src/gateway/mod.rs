@@ -11,7 +11,7 @@ mod verify;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -27,6 +27,7 @@ use tracing::{debug, info, warn};
 pub use crate::config::gateway::{Invocation, Options, Source, parse};
 
 use crate::net::tcp;
+use crate::sync::lock;
 use activity::LastActivity;
 use pool::{Endpoint, Pool};
 use source::Endpoints;
@@ -214,7 +215,7 @@ async fn retry_failed_endpoints(relay: &Relay, retry_delay: Duration) {
 
 impl Relay {
     fn pool(&self) -> MutexGuard<'_, Pool> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pool)
     }
 
     fn set_endpoints(&self, endpoints: Vec<Endpoint>) {

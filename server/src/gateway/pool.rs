@@ -26,12 +26,9 @@ struct Entry {
 impl Pool {
     /// Keeps the state of the endpoints that remain. Returns whether the list changed.
     pub(super) fn replace(&mut self, endpoints: Vec<Endpoint>) -> bool {
-        let known = |endpoint: &Endpoint| {
-            let mut entries = self.entries.iter();
-            entries.find(|entry| entry.endpoint.address() == endpoint.address())
-        };
         let to_entry = |endpoint: Endpoint| {
-            let known = known(&endpoint);
+            let mut entries = self.entries.iter();
+            let known = entries.find(|entry| entry.endpoint.address() == endpoint.address());
             Entry {
                 is_current: known.is_some_and(|known| known.is_current),
                 is_down: known.is_some_and(|known| known.is_down),

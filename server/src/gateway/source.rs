@@ -49,7 +49,12 @@ pub(super) async fn initial_endpoints(options: &Options) -> Result<Endpoints, So
             name,
             insecure,
         } => (domain, name, insecure),
-        Source::Listed(targets) => return Ok(listed(targets)),
+        Source::Listed(targets) => {
+            return Ok(Endpoints {
+                all: to_endpoints(targets.clone(), false),
+                valid_until: None,
+            });
+        }
     };
     let dns = Dns::of_system().map_err(SourceError::System)?;
     let mut last_error = None;
@@ -135,15 +140,12 @@ async fn refresh_from_dns(options: &Options, known: Endpoints) -> Endpoints {
     })
 }
 
-fn listed(targets: &[Target]) -> Endpoints {
-    let to_endpoint = |target| Endpoint {
+fn to_endpoints(targets: Vec<Target>, needs_verification: bool) -> Vec<Endpoint> {
+    let endpoint = |target| Endpoint {
         target,
-        needs_verification: false,
+        needs_verification,
     };
-    Endpoints {
-        all: targets.iter().cloned().map(to_endpoint).collect(),
-        valid_until: None,
-    }
+    targets.into_iter().map(endpoint).collect()
 }
 
 /// Looks up the client SRV records of `domain`. Returns only plaintext or only TLS endpoints,
@@ -162,12 +164,8 @@ async fn lookup_srv(
             let service = format!("{product}-client{kind}{dash}{name}");
             match dns.targets(&service, domain).await {
                 Ok(found) => {
-                    let endpoint = |target| Endpoint {
-                        target,
-                        needs_verification: kind == "-ssl" && !insecure,
-                    };
                     return Ok(Endpoints {
-                        all: found.all.into_iter().map(endpoint).collect(),
+                        all: to_endpoints(found.all, kind == "-ssl" && !insecure),
                         valid_until: Some(found.valid_until),
                     });
                 }
@@ -238,14 +236,8 @@ impl Members {
     }
 
     fn endpoints(&self) -> Vec<Endpoint> {
-        let needs_verification = self.needs_verification;
         let targets = self.urls.iter().filter_map(|url| target(url).ok());
-        targets
-            .map(|target| Endpoint {
-                target,
-                needs_verification,
-            })
-            .collect()
+        to_endpoints(targets.collect(), self.needs_verification)
     }
 }
 

@@ -75,11 +75,7 @@ pub enum DnsError {
 }
 
 impl Dns {
-    /// Uses the name servers in `/etc/resolv.conf`.
-    ///
-    /// # Errors
-    ///
-    /// That file cannot be read.
+    /// Uses the name servers in `/etc/resolv.conf`. Fails if that file cannot be read.
     pub fn of_system() -> Result<Self, String> {
         let to_error = |error: NetError| format!("/etc/resolv.conf: {error}");
         let builder = TokioResolver::builder_tokio().map_err(to_error)?;
@@ -87,10 +83,6 @@ impl Dns {
     }
 
     /// Uses only the name server at `address`.
-    ///
-    /// # Errors
-    ///
-    /// The resolver cannot be created.
     pub fn of(address: SocketAddr) -> Result<Self, String> {
         Self::with_search(address, Vec::new())
     }
@@ -115,10 +107,6 @@ impl Dns {
     }
 
     /// Looks up the SRV records of `_service._tcp.domain`.
-    ///
-    /// # Errors
-    ///
-    /// See [`DnsError`].
     pub async fn targets(&self, service: &str, domain: &str) -> Result<Targets, DnsError> {
         let domain = domain.trim_start_matches('.');
         let name = format!("_{service}._tcp.{domain}");
@@ -143,16 +131,14 @@ impl Dns {
             let RData::SRV(srv) = &record.data else {
                 return None;
             };
-            Some(srv)
-        });
-        let mut all: Vec<Target> = records
-            .map(|srv| Target {
+            Some(Target {
                 priority: srv.priority,
                 weight: srv.weight,
                 host: srv.target.to_ascii().trim_end_matches('.').to_lowercase(),
                 port: srv.port,
             })
-            .collect();
+        });
+        let mut all: Vec<Target> = records.collect();
         if all.is_empty() {
             return Err(DnsError::None(name));
         }

@@ -1,7 +1,6 @@
 //! Sends JSON requests to other members and to the Kubernetes API.
 
-use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +13,8 @@ use quorate_runtime::tls::Source;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
+
+use crate::sync::lock;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
@@ -42,7 +43,7 @@ impl JsonClient {
     /// Reads the TLS files, and returns the cached client unless they have changed.
     fn client(&self) -> Result<HttpClient, String> {
         let files = self.connector.read()?;
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&self.current);
         if let Some((_, client)) = current.as_ref().filter(|(known, _)| *known == files) {
             return Ok(client.clone());
         }
@@ -110,10 +111,4 @@ pub(crate) fn parse<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Res
         return Err(format!("{status} {message}"));
     }
     serde_json::from_slice(body).map_err(|error| error.to_string())
-}
-
-impl fmt::Debug for JsonClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JsonClient").finish_non_exhaustive()
-    }
 }

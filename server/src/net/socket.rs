@@ -60,12 +60,7 @@ impl Acceptor {
             Self::Tcp(listener) => listener.accept().await?.0,
             Self::WithStandby(primary) => primary.accept().await?,
             Self::Unix(listener, _) => {
-                return Ok(Stream {
-                    socket: Socket::Unix(listener.accept().await?.0),
-                    observer: None,
-                    ahead: Vec::new(),
-                    filter: None,
-                });
+                return Ok(Stream::new(Socket::Unix(listener.accept().await?.0)));
             }
         };
         // Nagle's algorithm would delay the events of a watch.
@@ -118,16 +113,20 @@ pub(crate) trait ReadFilter: Debug + Send + Sync {
 
 impl From<TcpStream> for Stream {
     fn from(stream: TcpStream) -> Self {
+        Self::new(Socket::Tcp(stream))
+    }
+}
+
+impl Stream {
+    const fn new(socket: Socket) -> Self {
         Self {
-            socket: Socket::Tcp(stream),
+            socket,
             observer: None,
             ahead: Vec::new(),
             filter: None,
         }
     }
-}
 
-impl Stream {
     pub(crate) fn observe(&mut self, observer: Weak<dyn ReadObserver>) {
         self.observer = Some(observer);
     }

@@ -54,10 +54,6 @@ fn bind(address: SocketAddr, is_v6_only: bool) -> io::Result<TcpListener> {
 }
 
 /// Enables TCP keepalive, to detect a peer that has vanished without closing the connection.
-///
-/// # Errors
-///
-/// A socket option cannot be set.
 pub(crate) fn keep_alive(socket: &impl AsFd) -> io::Result<()> {
     sockopt::set_socket_keepalive(socket, true)?;
     sockopt::set_tcp_keepidle(socket, KEEPALIVE)?;

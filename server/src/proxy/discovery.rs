@@ -163,14 +163,12 @@ impl Finder {
         }
         let mut reasons = Vec::new();
         for source in member_sources {
-            let result = match source {
-                MemberSources::Clients => query_all(&for_clients, self.known.clients.clone()).await,
-                MemberSources::Peers => query_all(&for_peers, self.known.peers.clone()).await,
-                MemberSources::Configured => {
-                    query_all(&for_peers, self.configured_urls().await).await
-                }
+            let (client, urls) = match source {
+                MemberSources::Clients => (&for_clients, self.known.clients.clone()),
+                MemberSources::Peers => (&for_peers, self.known.peers.clone()),
+                MemberSources::Configured => (&for_peers, self.configured_urls().await),
             };
-            match result {
+            match query_all(client, urls).await {
                 Ok(members) => return Ok(members),
                 Err(more) => reasons.extend(more),
             }

@@ -14,13 +14,13 @@ use http::uri::PathAndQuery;
 use http_body::{Frame, SizeHint};
 use quorate_client::{Outgoing, ResponseBody, SendError};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Sleep, sleep};
 
 use super::Proxy;
 use crate::http::body::{Aborted, Body};
 use crate::http::cross_site::PAGE_HEADERS;
 use crate::http::reply::{Failure, Reply};
 use crate::v2::headers;
+use crate::v2::heartbeat::Heartbeat;
 use crate::v3;
 
 /// Headers that apply to a single connection (RFC 9110 §7.6.1).
@@ -69,8 +69,7 @@ impl Proxy {
 
     pub(super) async fn forward(&self, request: &Outgoing) -> Reply {
         let Ok(permit) = Arc::clone(&self.in_flight).try_acquire_owned() else {
-            let text = "httpproxy: too many requests in flight";
-            return Failure::new(StatusCode::SERVICE_UNAVAILABLE, text).reply();
+            return Failure::busy("httpproxy: too many requests in flight").reply();
         };
         match self.failover.send(request).await {
             Ok(mut response) => {
@@ -80,7 +79,7 @@ impl Proxy {
                 response.map(|body| {
                     Body::streamed(Relayed {
                         body,
-                        idle: self.read_timeout.map(IdleTimer::new),
+                        idle: self.read_timeout.map(Heartbeat::new),
                         _permit: permit,
                     })
                 })
@@ -104,8 +103,7 @@ impl Proxy {
 /// etcd's response when none of `tried` endpoints responded.
 fn no_response(tried: usize) -> Reply {
     if tried == 0 {
-        let text = "httpproxy: zero endpoints currently available";
-        return Failure::new(StatusCode::SERVICE_UNAVAILABLE, text).reply();
+        return Failure::busy("httpproxy: zero endpoints currently available").reply();
     }
     let text = format!("httpproxy: unable to get response from {tried} endpoint(s)");
     Failure::new(StatusCode::BAD_GATEWAY, text).reply()
@@ -126,23 +124,10 @@ fn strip_hop_by_hop(headers: &mut HeaderMap) {
 #[derive(Debug)]
 struct Relayed {
     body: ResponseBody,
-    /// `--proxy-read-timeout`.
-    idle: Option<IdleTimer>,
+    /// Fires after `--proxy-read-timeout` without a frame.
+    idle: Option<Heartbeat>,
     /// The request counts as in flight until its body is dropped.
     _permit: OwnedSemaphorePermit,
-}
-
-#[derive(Debug)]
-struct IdleTimer {
-    limit: Duration,
-    timer: Pin<Box<Sleep>>,
-}
-
-impl IdleTimer {
-    fn new(limit: Duration) -> Self {
-        let timer = Box::pin(sleep(limit));
-        Self { limit, timer }
-    }
 }
 
 impl http_body::Body for Relayed {
@@ -155,16 +140,12 @@ impl http_body::Body for Relayed {
     ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             if let Some(idle) = &mut self.idle {
-                *idle = IdleTimer::new(idle.limit);
+                idle.sent();
             }
             return Poll::Ready(frame.map(|frame| frame.map_err(|_| Aborted)));
         }
         match &mut self.idle {
-            Some(idle) => idle
-                .timer
-                .as_mut()
-                .poll(context)
-                .map(|()| Some(Err(Aborted))),
+            Some(idle) => idle.poll(context).map(|()| Some(Err(Aborted))),
             None => Poll::Pending,
         }
     }

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::sync::PoisonError;
 
 use http::{Method, StatusCode};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -12,6 +11,7 @@ use prometheus_client::registry::Registry;
 use quorate_runtime::encode_metrics;
 use quorate_storage::metrics;
 
+use crate::sync::lock;
 use crate::telemetry::process::ProcessMetrics;
 
 #[derive(Debug)]
@@ -32,10 +32,7 @@ metrics! {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct MethodLabel {
-    method: &'static str,
-}
+type MethodLabel = [(&'static str, &'static str); 1];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StatusLabel {
@@ -56,11 +53,8 @@ impl Counts {
     }
 
     pub(super) fn received(&self, method: &Method) {
-        let method = name(method);
-        self.requests
-            .received
-            .get_or_create(&MethodLabel { method })
-            .inc();
+        let label = [("method", name(method))];
+        self.requests.received.get_or_create(&label).inc();
     }
 
     pub(super) fn completed(&self, method: &Method, status: StatusCode) {
@@ -70,16 +64,13 @@ impl Counts {
     }
 
     pub(super) fn dropped(&self, method: &Method) {
-        let method = name(method);
-        self.requests
-            .dropped
-            .get_or_create(&MethodLabel { method })
-            .inc();
+        let label = [("method", name(method))];
+        self.requests.dropped.get_or_create(&label).inc();
     }
 
     pub(super) fn text(&self) -> String {
         self.process.look();
-        encode_metrics(&self.registry.lock().unwrap_or_else(PoisonError::into_inner))
+        encode_metrics(&lock(&self.registry))
     }
 }
 

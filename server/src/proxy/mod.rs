@@ -33,7 +33,7 @@ use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX};
 use crate::config::{Options, Trust};
 use crate::http::access::{AccessPolicy, Route};
 use crate::http::body::Body;
-use crate::http::body_reader::BodyReader;
+use crate::http::body_reader::{BodyReader, ByteBody};
 use crate::http::reply::{self, Failure, Reply};
 use crate::telemetry::scrape::Scraper;
 use crate::v2::error::{Code, Error};
@@ -169,10 +169,7 @@ impl Proxy {
         self.watches.buffered.charge_to(budget);
     }
 
-    pub(crate) async fn respond_to<B>(self: &Arc<Self>, head: &Parts, body: B) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    pub(crate) async fn respond_to(self: &Arc<Self>, head: &Parts, body: impl ByteBody) -> Reply {
         if let Some(refusal) = self.gatekeeper.refuse(head) {
             return reply::signed(refusal);
         }
@@ -191,10 +188,7 @@ impl Proxy {
         reply
     }
 
-    async fn serve<B>(self: &Arc<Self>, head: &Parts, body: B) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    async fn serve(self: &Arc<Self>, head: &Parts, body: impl ByteBody) -> Reply {
         let path = head.uri.path();
         if path == "/metrics" {
             return self.metrics().await;
@@ -233,10 +227,7 @@ impl Proxy {
         }
     }
 
-    async fn forward_or_watch<B>(self: &Arc<Self>, head: &Parts, body: B) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    async fn forward_or_watch(self: &Arc<Self>, head: &Parts, body: impl ByteBody) -> Reply {
         if head
             .headers
             .get_all(header::VIA)

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use super::watches::{Topic, WatchRequest, index};
 use crate::admission::Budget;
 use crate::http::body::{Aborted, Body, EventSource};
 use crate::http::reply::Reply;
+use crate::sync::lock;
 use crate::v2::event_stream;
 use crate::v2::heartbeat::Heartbeat;
 use crate::v2::watch::{EMPTY_LINE, Form, last_id_before};
@@ -49,13 +50,13 @@ struct Buffered {
 
 impl BufferedBytes {
     pub(super) fn charge_to(&self, budget: &Arc<Budget>) {
-        let mut buffered = self.lock();
+        let mut buffered = lock(&self.0);
         budget.resize_shared(0, buffered.bytes);
         buffered.budget = Some(Arc::clone(budget));
     }
 
     fn change(&self, change: impl FnOnce(usize) -> usize) {
-        let Buffered { bytes, budget } = &mut *self.lock();
+        let Buffered { bytes, budget } = &mut *lock(&self.0);
         let old = std::mem::replace(bytes, change(*bytes));
         if let Some(budget) = budget {
             budget.resize_shared(old, *bytes);
@@ -63,12 +64,8 @@ impl BufferedBytes {
     }
 
     fn is_excessive(&self) -> bool {
-        let Buffered { bytes, budget } = &*self.lock();
+        let Buffered { bytes, budget } = &*lock(&self.0);
         *bytes > TOTAL_BYTES_MAX || budget.as_ref().is_some_and(|it| *bytes > it.total() / 4)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Buffered> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -82,7 +79,7 @@ pub(super) struct Channel {
     state: Mutex<State>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     /// Every event from this index on is in `recent` or has yet to arrive.
     covered_from: u64,
@@ -113,32 +110,23 @@ impl Channel {
             buffered,
             state: Mutex::new(State {
                 covered_from,
-                recent: VecDeque::new(),
-                bytes: 0,
-                clients: BTreeMap::new(),
-                last_id: 0,
-                idle_since: None,
-                is_over: false,
+                ..State::default()
             }),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn from(&self) -> u64 {
-        self.state().covered_from
+        lock(&self.state).covered_from
     }
 
     pub(super) fn covers(&self, since: u64) -> bool {
-        let state = self.state();
+        let state = lock(&self.state);
         !state.is_over && state.covered_from <= since
     }
 
     pub(super) fn mark_accepted(&self) {
         // Hold the lock, so that the first subscriber clears `idle_since` after it is set here.
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if self.accepted.set(true).is_ok() {
             state.idle_since = Some(Instant::now());
             self.became_idle.notify_one();
@@ -151,7 +139,7 @@ impl Channel {
 
     /// Ends the channel. Remaining subscribers continue on dedicated watches.
     pub(super) fn end(&self) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.is_over = true;
         state.wake();
         let _ = self.accepted.set(false);
@@ -159,12 +147,12 @@ impl Channel {
 
     pub(super) async fn end_when_idle(&self) {
         loop {
-            let Some(since) = self.state().idle_since else {
+            let Some(since) = lock(&self.state).idle_since else {
                 self.became_idle.notified().await;
                 continue;
             };
             sleep_until(since + LINGER).await;
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             // A subscriber may have come and gone during the sleep.
             if state.idle_since == Some(since) {
                 state.is_over = true;
@@ -175,7 +163,7 @@ impl Channel {
     }
 
     pub(super) fn publish(&self, index: u64, event: Bytes) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.bytes += event.len();
         self.buffered.change(|buffered| buffered + event.len());
         state.recent.push_back((index, event));
@@ -192,7 +180,7 @@ impl Channel {
     /// Handles a progress notification: no more events will arrive below `next`. If all subscribers
     /// are caught up, the buffer is freed rather than kept for returning clients.
     pub(super) fn on_progress(&self, next: u64) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let mut all_caught_up = true;
         for client in state.clients.values_mut() {
             // A subscriber has a waker only while it has read the whole buffer.
@@ -211,7 +199,7 @@ impl Channel {
     /// known to have no matching event, because the members' history may no longer reach back to
     /// `next`.
     fn resume_index(&self, client: u64, next: u64) -> u64 {
-        let state = self.state();
+        let state = lock(&self.state);
         let client = state.clients.get(&client);
         client.map_or(next, |client| client.caught_up_to.max(next))
     }
@@ -236,7 +224,7 @@ impl Channel {
         since: u64,
         watch_request: WatchRequest,
     ) -> Option<Subscription> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.is_over || since < state.covered_from {
             return None;
         }
@@ -260,7 +248,7 @@ impl Channel {
     }
 
     fn unsubscribe(&self, client: u64) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.clients.remove(&client);
         if state.clients.is_empty() {
             if state.is_over {
@@ -275,7 +263,7 @@ impl Channel {
 
     /// The first event from `next` on. `None` if events may have been dropped or the channel ended.
     fn poll(&self, client: u64, next: u64, context: &Context<'_>) -> Poll<Option<(u64, Bytes)>> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if next < state.covered_from {
             return Poll::Ready(None);
         }
@@ -295,7 +283,7 @@ impl Channel {
 
 impl Drop for Channel {
     fn drop(&mut self) {
-        let bytes = self.state().bytes;
+        let bytes = lock(&self.state).bytes;
         self.buffered.change(|buffered| buffered - bytes);
     }
 }

@@ -4,7 +4,7 @@
 //! proxy's own watch, which resumes on another member after a failure.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderValue};
@@ -18,6 +18,7 @@ use super::Proxy;
 use super::shared_watch::{BufferedBytes, Channel};
 use crate::http::body::{Body, EventBody};
 use crate::http::reply::Reply;
+use crate::sync::lock;
 use crate::v2::event_stream;
 use crate::v2::headers;
 use crate::v2::params::Params;
@@ -131,7 +132,7 @@ impl Proxy {
     /// Finds or starts a channel that covers `since`. `None` at a limit, or if it fails to start.
     async fn channel(self: &Arc<Self>, topic: Topic, since: u64) -> Option<Arc<Channel>> {
         let channel = {
-            let mut topics = self.watches.lock();
+            let mut topics = lock(&self.watches.topics);
             if topics.len() >= TOPICS_MAX && !topics.contains_key(&topic) {
                 return None;
             }
@@ -247,12 +248,8 @@ impl Topic {
 }
 
 impl Watches {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Topic, Vec<Arc<Channel>>>> {
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn remove_channel(&self, channel: &Arc<Channel>) {
-        let mut topics = self.lock();
+        let mut topics = lock(&self.topics);
         if let Some(channels) = topics.get_mut(&channel.topic) {
             channels.retain(|one| !Arc::ptr_eq(one, channel));
             if channels.is_empty() {

@@ -183,7 +183,8 @@ impl App {
         } else if let Some(which) = below(path, b"/readyz") {
             health::ready(self, head, which).await
         } else {
-            health::health_with_query(self, head).await
+            let query = head.uri.query().unwrap_or_default();
+            health::health_with_query(self, &head.method, query).await
         }
     }
 }

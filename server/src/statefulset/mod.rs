@@ -13,7 +13,7 @@ mod volume;
 
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -29,6 +29,7 @@ use tracing::{debug, info, warn};
 use crate::config::{Cluster, Options, StatefulSet};
 use crate::http::reply::{self, Reply};
 use crate::net::json_client::JsonClient;
+use crate::sync::{lock, stopping};
 use plan::{Change, Members, Next, Pods, State};
 use requests::Kubernetes;
 use volume::Volume;
@@ -182,13 +183,11 @@ impl Pod {
             Arc::clone(self),
             self.node.get_or_init(|| node.clone()).clone(),
         );
-        let (mut leader, mut changes) = (node.leader_changes(), node.member_changes());
+        let mut leader = node.leader_changes();
         tokio::spawn(async move {
             if let Err(error) = pod.volume.delete_retired().await {
                 warn!("{error}");
             }
-            // The channel of membership changes closes when shutdown begins.
-            let shutdown = async { while changes.changed().await.is_ok() {} };
             let reconciling = async {
                 while leader.wait_for(|it| *it == Some(node.id())).await.is_ok() {
                     match pod.reconcile(&node).await {
@@ -202,7 +201,7 @@ impl Pod {
                 }
             };
             tokio::select! {
-                () = shutdown => {}
+                () = stopping(&node) => {}
                 () = reconciling => {}
             }
         });
@@ -248,13 +247,12 @@ impl Pod {
         if let Some(node) = self.node.get() {
             return Some(State::Member(self.members(&node.membership()).0));
         }
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.clone()
+        lock(&self.state).clone()
     }
 
     async fn inspect(&self) -> io::Result<State> {
         let state = self.volume.inspect().await?;
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state.clone());
+        *lock(&self.state) = Some(state.clone());
         Ok(state)
     }
 

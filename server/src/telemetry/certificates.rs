@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
+use quorate_runtime::Node;
 use quorate_runtime::tls::PemFile;
-use quorate_runtime::{Node, PeerTls};
 use x509_parser::parse_x509_certificate;
 
-use crate::config::Options;
+use crate::config::{ClientTls, Options};
 
 /// For each certificate file: its flag, its path, and the path of its key unless it is a CA bundle.
 /// The files are read at each scrape, because they can be replaced.
@@ -19,34 +19,19 @@ struct CertificateFiles(Vec<(&'static str, PathBuf, Option<PathBuf>)>);
 
 pub(crate) fn register(node: &Node, options: &Options) {
     let mut files = Vec::new();
-    if let Some(tls) = &options.client_tls {
-        files.extend(
-            tls.pair
-                .clone()
-                .map(|(cert, key)| ("cert-file", cert, Some(key))),
-        );
-        files.extend(
-            tls.trusted_ca
-                .clone()
-                .map(|ca| ("trusted-ca-file", ca, None)),
-        );
+    let pair =
+        |flag, pair: Option<(PathBuf, PathBuf)>| pair.map(|(cert, key)| (flag, cert, Some(key)));
+    let bundle = |flag, path: Option<PathBuf>| path.map(|path| (flag, path, None));
+    if let Some(tls) = options.client_tls.clone() {
+        files.extend(pair("cert-file", tls.pair));
+        files.extend(bundle("trusted-ca-file", tls.trusted_ca));
     }
-    if let PeerTls::Files {
-        cert,
-        key,
-        trusted_ca,
-        ..
-    } = &options.cluster.tls
-    {
-        files.push(("peer-cert-file", cert.clone(), Some(key.clone())));
-        files.extend(
-            trusted_ca
-                .clone()
-                .map(|ca| ("peer-trusted-ca-file", ca, None)),
-        );
+    if let Some(tls) = ClientTls::for_peers(&options.cluster.tls) {
+        files.extend(pair("peer-cert-file", tls.pair));
+        files.extend(bundle("peer-trusted-ca-file", tls.trusted_ca));
     }
     let outgoing = options.extended().peer_tls.client_pair.clone();
-    files.extend(outgoing.map(|(cert, key)| ("peer-client-cert-file", cert, Some(key))));
+    files.extend(pair("peer-client-cert-file", outgoing));
     if !files.is_empty() {
         let collector = Box::new(CertificateFiles(files));
         node.metrics()

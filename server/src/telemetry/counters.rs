@@ -31,14 +31,14 @@ metrics! {
     struct Metrics {
         failed: Family<FailureLabel, Counter>
             => "etcd_http_failed", "Failed key requests, excluding watches, by method and status";
-        received: Family<KindLabel, Counter>
+        received: Family<Label, Counter>
             => "etcd_http_received", "Valid key requests received, excluding watches, by method";
-        seconds: Family<KindLabel, Histogram> = Family::new_with_constructor(duration_histogram)
+        seconds: Family<Label, Histogram> = Family::new_with_constructor(duration_histogram)
             => "etcd_http_successful_duration_seconds",
             "Duration of successful key requests, by method";
-        reads: Family<ActionLabel, Counter>
+        reads: Family<Label, Counter>
             => "etcd_debugging_store_reads", "Successful store reads, by action";
-        failed_reads: Family<ActionLabel, Counter>
+        failed_reads: Family<Label, Counter>
             => "etcd_debugging_store_reads_failed", "Failed store reads, by action";
         healthy: Counter => "etcd_server_health_success", "Successful /health checks";
         unhealthy: Counter => "etcd_server_health_failures", "Failed /health checks";
@@ -57,25 +57,12 @@ struct Requests {
     seconds: Histogram,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ActionLabel {
-    action: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct KindLabel {
-    method: &'static str,
-}
+type Label = [(&'static str, &'static str); 1];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct FailureLabel {
     code: u16,
     method: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PhaseLabel {
-    phase: &'static str,
 }
 
 /// Counts a watch as open until it is dropped.
@@ -87,12 +74,12 @@ impl Counters {
     pub fn registered(registry: &mut Registry, extensive: bool) -> Self {
         let metrics = Metrics::registered(registry);
         let reads = |action| Reads {
-            succeeded: metrics.reads.get_or_create_owned(&ActionLabel { action }),
-            failed: (metrics.failed_reads).get_or_create_owned(&ActionLabel { action }),
+            succeeded: metrics.reads.get_or_create_owned(&[("action", action)]),
+            failed: (metrics.failed_reads).get_or_create_owned(&[("action", action)]),
         };
         let requests = |method| Requests {
-            received: metrics.received.get_or_create_owned(&KindLabel { method }),
-            seconds: metrics.seconds.get_or_create_owned(&KindLabel { method }),
+            received: metrics.received.get_or_create_owned(&[("method", method)]),
+            seconds: metrics.seconds.get_or_create_owned(&[("method", method)]),
         };
         Self {
             reads: ["get", "getRecursive"].map(reads),
@@ -174,9 +161,9 @@ impl Drop for Open {
 }
 
 fn phases(registry: &mut Registry) -> [Histogram; 3] {
-    let seconds = Family::<PhaseLabel, Histogram, _>::new_with_constructor(duration_histogram);
-    let phases = ["body", "member", "answer"]
-        .map(|phase| seconds.get_or_create_owned(&PhaseLabel { phase }));
+    let seconds = Family::<Label, Histogram, _>::new_with_constructor(duration_histogram);
+    let phases =
+        ["body", "member", "answer"].map(|phase| seconds.get_or_create_owned(&[("phase", phase)]));
     registry.register(
         "quorate_http_phase_seconds",
         "Duration of key requests by phase: reading the body, waiting for the member, encoding \

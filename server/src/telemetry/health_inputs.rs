@@ -6,9 +6,8 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::{Mutex, OnceLock};
+use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_core::replica::Impairment;
 use quorate_runtime::{BackupKind, Node, forced_from};
@@ -22,15 +21,20 @@ use crate::config::{Listen, Options};
 const SNAPSHOT_FILE: &str = "last-snapshot";
 
 /// Starts empty, and is filled by [`Self::load`] once the member runs.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct HealthInputs {
     snapshot_file: PathBuf,
-    requires_certificates: AtomicBool,
-    lost_timeline: Mutex<Option<String>>,
-    forced_from: OnceLock<(String, u64)>,
-    doubts: OnceLock<Vec<String>>,
-    backup_doubts: Mutex<Vec<String>>,
-    backup_alerts: Mutex<Vec<String>>,
+    pub(crate) requires_certificates: OnceLock<bool>,
+    /// A timeline with writes that this cluster lacks. The backup sets it through `PUT /admin/log`.
+    pub(crate) lost_timeline: Mutex<Option<String>>,
+    /// If `--force-new-cluster` created this cluster: the ID of the cluster that it replaced, and
+    /// the v2 index up to which it has that cluster's writes.
+    pub(crate) forced_from: OnceLock<(String, u64)>,
+    pub(crate) doubts: OnceLock<Vec<String>>,
+    /// The doubts of the backup process, which sets them through `PUT /admin/log`.
+    pub(crate) backup_doubts: Mutex<Vec<String>>,
+    /// The names of its alerts, likewise.
+    pub(crate) backup_alerts: Mutex<Vec<String>>,
     pub(crate) token_key: OnceLock<String>,
     pub(crate) request_limits: OnceLock<(usize, usize)>,
     pub(crate) counters: CounterHistory,
@@ -40,15 +44,7 @@ impl HealthInputs {
     pub(super) fn new(data_dir: &Path) -> Self {
         Self {
             snapshot_file: data_dir.join(SNAPSHOT_FILE),
-            requires_certificates: AtomicBool::default(),
-            lost_timeline: Mutex::default(),
-            forced_from: OnceLock::new(),
-            doubts: OnceLock::new(),
-            backup_doubts: Mutex::default(),
-            backup_alerts: Mutex::default(),
-            token_key: OnceLock::new(),
-            request_limits: OnceLock::new(),
-            counters: CounterHistory::default(),
+            ..Self::default()
         }
     }
 
@@ -56,7 +52,7 @@ impl HealthInputs {
         // Without `--trusted-ca-file`, a member accepts certificates that anyone can obtain.
         let has_ca = (options.client_tls.as_ref()).is_some_and(|tls| tls.trusted_ca.is_some());
         let is_required = has_ca && options.listen.iter().all(Listen::is_https);
-        (self.requires_certificates).store(is_required, Ordering::Relaxed);
+        self.requires_certificates.get_or_init(|| is_required);
         self.doubts
             .get_or_init(|| options.extended().doubts.clone());
         let key = options.extended().v3.jwt_key.as_ref();
@@ -70,35 +66,6 @@ impl HealthInputs {
         if let Some(origin) = self.snapshot_file.parent().and_then(forced_from) {
             self.forced_from.get_or_init(|| origin);
         }
-    }
-
-    /// If `--force-new-cluster` created this cluster: the ID of the cluster that it replaced, and
-    /// the v2 index up to which it has that cluster's writes.
-    pub(crate) fn forced_from(&self) -> Option<&(String, u64)> {
-        self.forced_from.get()
-    }
-
-    pub(crate) fn requires_certificates(&self) -> bool {
-        self.requires_certificates.load(Ordering::Relaxed)
-    }
-
-    /// A timeline with writes that this cluster lacks. The backup sets it through `PUT /admin/log`.
-    pub(crate) fn lost_timeline(&self) -> MutexGuard<'_, Option<String>> {
-        (self.lost_timeline.lock()).unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn doubts(&self) -> Vec<String> {
-        self.doubts.get().cloned().unwrap_or_default()
-    }
-
-    /// The doubts of the backup process, which sets them through `PUT /admin/log`.
-    pub(crate) fn backup_doubts(&self) -> MutexGuard<'_, Vec<String>> {
-        (self.backup_doubts.lock()).unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The names of its alerts, likewise.
-    pub(crate) fn backup_alerts(&self) -> MutexGuard<'_, Vec<String>> {
-        (self.backup_alerts.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a client has saved a snapshot whose state is `age` old, unless a newer snapshot
@@ -129,6 +96,5 @@ impl HealthInputs {
 }
 
 fn unix_time() -> Duration {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.unwrap_or_default()
+    UNIX_EPOCH.elapsed().unwrap_or_default()
 }

@@ -280,7 +280,7 @@ impl Candidate {
     fn new(head: &Parts, status: StatusCode, times: Times, client: Option<SocketAddr>) -> Self {
         Self {
             method: head.method.clone(),
-            path: shortened(head.uri.path()).to_owned(),
+            path: format!("{:.256}", head.uri.path()),
             client,
             status,
             times,
@@ -288,12 +288,6 @@ impl Candidate {
             replication: None,
         }
     }
-}
-
-fn shortened(path: &str) -> &str {
-    const CHARS_MAX: usize = 256;
-    let end = path.char_indices().nth(CHARS_MAX);
-    end.map_or(path, |(end, _)| &path[..end])
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem::{replace, take};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,7 @@ use super::facts::{Client, Facts, Name, prefix_of};
 use super::leases::LeaseHolders;
 use super::names::escape;
 use super::table::{Counts, Grouping, Key, Latencies, Table, micros};
+use crate::sync::lock;
 
 pub(crate) const FRAME: Duration = Duration::from_secs(5);
 pub(crate) const KEPT: Duration = Duration::from_secs(600);
@@ -307,10 +308,6 @@ impl Frame {
         let kept = groups.flat_map(|group| group.iter().take(limit));
         self.entries.extend(kept.cloned());
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

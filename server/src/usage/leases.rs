@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::mem::replace;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_core::store::v3::{Reply, Request};
@@ -21,6 +21,7 @@ use quorate_runtime::Node;
 use tokio::time::sleep;
 
 use super::facts::Client;
+use crate::sync::lock;
 
 const LEASES_MAX: usize = 4096;
 
@@ -59,7 +60,7 @@ impl LeaseHolders {
         client: &Arc<Client>,
         ids: impl IntoIterator<Item = i64>,
     ) {
-        let mut holders = self.lock();
+        let mut holders = lock(&self.0);
         holders.add(client, ids, Instant::now());
         if !replace(&mut holders.has_sweeper, true) {
             tokio::spawn(Arc::clone(self).sweep(node.clone()));
@@ -68,7 +69,7 @@ impl LeaseHolders {
 
     pub(super) fn counts(&self) -> BTreeMap<Arc<Client>, u64> {
         let mut counts = BTreeMap::new();
-        for holder in self.lock().by_lease.values() {
+        for holder in lock(&self.0).by_lease.values() {
             *counts.entry(Arc::clone(&holder.client)).or_default() += 1 << holder.halvings;
         }
         counts
@@ -78,7 +79,7 @@ impl LeaseHolders {
     async fn sweep(self: Arc<Self>, node: Node) {
         loop {
             sleep(SWEEP_INTERVAL).await;
-            let Some(ids) = self.lock().begin_sweep() else {
+            let Some(ids) = lock(&self.0).begin_sweep() else {
                 return;
             };
             for batch in ids.chunks(SWEEP_BATCH) {
@@ -87,17 +88,13 @@ impl LeaseHolders {
                     Vec::from_iter(batch.into_iter().map(|id| (id, deadline(store, id))))
                 };
                 match node.inspect_store(read).await {
-                    Ok(deadlines) => self.lock().update(&deadlines, started),
+                    Ok(deadlines) => lock(&self.0).update(&deadlines, started),
                     Err(RequestError::Stopping) => return,
                     // The member is overloaded, and the next sweep tries again.
                     Err(_) => break,
                 }
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Holders> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -195,20 +192,20 @@ mod tests {
     #[test]
     fn leases_beyond_the_limit_are_estimated_and_fewer_are_exact_again() {
         let (holders, start) = (LeaseHolders::default(), Instant::now());
-        holders.lock().add(&client("a"), 0..75_000, start);
-        holders.lock().add(&client("b"), 75_000..100_000, start);
-        assert!(holders.lock().by_lease.len() <= LEASES_MAX);
+        lock(&holders.0).add(&client("a"), 0..75_000, start);
+        lock(&holders.0).add(&client("b"), 75_000..100_000, start);
+        assert!(lock(&holders.0).by_lease.len() <= LEASES_MAX);
         for (user, expected) in [("a", 75_000), ("b", 25_000)] {
             let count = holders.counts()[&client(user)];
             assert!(count.abs_diff(expected) < expected / 4, "{user}: {count}");
         }
 
         let gone = Vec::from_iter((1000..100_000).map(|id| (id, None)));
-        holders.lock().update(&gone, start + SWEEP_INTERVAL);
+        lock(&holders.0).update(&gone, start + SWEEP_INTERVAL);
         for _ in 0..10 {
-            holders.lock().begin_sweep();
+            lock(&holders.0).begin_sweep();
         }
-        holders.lock().add(&client("a"), 0..1000, start);
+        lock(&holders.0).add(&client("a"), 0..1000, start);
         assert_eq!(holders.counts(), BTreeMap::from([(client("a"), 1000)]));
     }
 }

@@ -122,15 +122,6 @@ pub struct Error {
     pub index: V2Index,
 }
 
-fn path_too_long() -> String {
-    format!(
-        "a path may have at most {} components and {} bytes, and their product may be at most {}",
-        Path::NAMES_MAX,
-        Path::BYTES_MAX,
-        Path::WAY_MAX
-    )
-}
-
 impl Error {
     /// An error for a request that did not reach the store.
     #[must_use]
@@ -145,7 +136,14 @@ impl Error {
     /// The error for a path that exceeds the limits on depth or length.
     #[must_use]
     pub fn path_too_long() -> Self {
-        Self::new(Code::InvalidField, path_too_long())
+        let cause = format!(
+            "a path may have at most {} components and {} bytes, and their product may be at most \
+             {}",
+            Path::NAMES_MAX,
+            Path::BYTES_MAX,
+            Path::WAY_MAX
+        );
+        Self::new(Code::InvalidField, cause)
     }
 
     /// Converts an error from the store.
@@ -168,7 +166,7 @@ impl Error {
             Refusal::Expired | Refusal::Membership(_) => {
                 (Code::RaftInternal, format!("quorate: {error}").into_bytes())
             }
-            Refusal::TooLong(_) => (Code::InvalidField, path_too_long().into_bytes()),
+            Refusal::TooLong(_) => (Code::InvalidField, Self::path_too_long().cause),
             Refusal::QuotaExceeded { .. } => {
                 let cause = format!("quorate: {error}; delete keys or raise --quota-backend-bytes");
                 (Code::Busy, cause.into_bytes())
@@ -259,11 +257,7 @@ impl From<BodyError> for Error {
 fn mismatch(value: Option<(&[u8], &[u8])>, modified: Option<(V2Index, V2Index)>) -> Vec<u8> {
     let mut cause = Vec::new();
     if let Some((given, actual)) = value {
-        cause.push(b'[');
-        cause.extend_from_slice(given);
-        cause.extend_from_slice(b" != ");
-        cause.extend_from_slice(actual);
-        cause.push(b']');
+        cause = [b"[", given, b" != ", actual, b"]"].concat();
     }
     if let Some((given, actual)) = modified {
         if !cause.is_empty() {

@@ -94,17 +94,21 @@ fn tree(out: &mut Vec<u8>, found: &Tree, now: ClusterTime, calendar: &Calendar) 
     state(out, &found.node, now, calendar);
     if !found.children.is_empty() {
         name(out, "nodes");
-        out.push(b'[');
-        for (nth, child) in found.children.iter().enumerate() {
-            if nth > 0 {
-                out.push(b',');
-            }
-            tree(out, child, now, calendar);
-        }
-        out.push(b']');
+        array(out, &found.children, |out, it| tree(out, it, now, calendar));
     }
     indexes(out, &found.node);
     out.push(b'}');
+}
+
+pub(super) fn array<T>(out: &mut Vec<u8>, items: &[T], write: impl Fn(&mut Vec<u8>, &T)) {
+    out.push(b'[');
+    for (position, item) in items.iter().enumerate() {
+        if position > 0 {
+            out.push(b',');
+        }
+        write(out, item);
+    }
+    out.push(b']');
 }
 
 pub(super) fn key(out: &mut Vec<u8>, path: &[u8]) {

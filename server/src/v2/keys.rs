@@ -29,6 +29,7 @@ use crate::auth::driver::{proposed, run_with};
 use crate::auth::revocation::WatchAccess;
 use crate::config::LocalReads;
 use crate::http::body::{self, Aborted};
+use crate::http::body_reader::ByteBody;
 use crate::http::client_library::needs_broken_connection;
 use crate::http::reply::{self, Reply};
 use crate::http::streaming::CHUNK_BYTES;
@@ -96,7 +97,9 @@ fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
     {
         record.refuse(limit);
     }
-    let error = explain_busy(app, error);
+    // Replace the text of an overload with the real cause.
+    let cause = stepped_aside(app).filter(|_| error == RequestError::Busy.into());
+    let error = cause.map_or(error, |cause| Error::new(Code::Busy, cause));
     let reply = refusal(&error);
     if app.node.impairment().is_none() || !needs_broken_connection(&head.headers) {
         return reply;
@@ -105,14 +108,6 @@ fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
     let document = stream::iter([Ok(Frame::data(Bytes::from(error.document())))]);
     let abort = stream::once(tokio::time::sleep(BREAK_DELAY)).map(|()| Err(Aborted));
     reply.map(|_| body::Body::streamed(StreamBody::new(document.chain(abort))))
-}
-
-/// Replaces the text of an overload with the real cause, if this member has stepped aside.
-fn explain_busy(app: &App, error: Error) -> Error {
-    match stepped_aside(app) {
-        Some(cause) if error == Error::from(RequestError::Busy) => Error::new(Code::Busy, cause),
-        Some(_) | None => error,
-    }
 }
 
 /// Why this member refuses requests as if it were overloaded, if it is lagging or corrupt.
@@ -125,16 +120,13 @@ pub(crate) fn stepped_aside(app: &App) -> Option<String> {
     ))
 }
 
-async fn handle<B>(
+async fn handle(
     app: &App,
     head: &Parts,
     key: &[u8],
-    body: B,
+    body: impl ByteBody,
     timer: &mut RequestTimer,
-) -> Result<Reply, Error>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+) -> Result<Reply, Error> {
     let params = read_params(app, head, body).await?;
     if app.node.impairment() == Some(Impairment::Corrupt) {
         // Core would still serve a local read from the corrupt data.
@@ -275,10 +267,7 @@ async fn pace(
     app.process.rules.pace(&app.node, record, demand).await
 }
 
-async fn read_params<B>(app: &App, head: &Parts, body: B) -> Result<Params, Error>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+async fn read_params(app: &App, head: &Parts, body: impl ByteBody) -> Result<Params, Error> {
     let kind = head.headers.get(header::CONTENT_TYPE);
     let form = if params::is_form(&head.method, kind.map(HeaderValue::as_bytes))? {
         Some(app.intake.read_for(head, body).await?)
@@ -497,15 +486,9 @@ fn write_reply(app: &App, params: &Params, response: &Response) -> Reply {
 }
 
 fn status(event: &Event) -> StatusCode {
-    match event.action {
-        Action::Create => StatusCode::CREATED,
-        Action::Set if event.previous.is_none() => StatusCode::CREATED,
-        Action::Set
-        | Action::Update
-        | Action::CompareAndSwap
-        | Action::Delete
-        | Action::CompareAndDelete
-        | Action::Expire => StatusCode::OK,
+    match (event.action, &event.previous) {
+        (Action::Create, _) | (Action::Set, None) => StatusCode::CREATED,
+        _ => StatusCode::OK,
     }
 }
 
@@ -514,8 +497,7 @@ pub(crate) fn refusal(error: &Error) -> Reply {
     let index = HeaderValue::from(error.index.0);
     reply.headers_mut().insert(headers::ETCD_INDEX, index);
     if error.code == Code::Busy {
-        let soon = HeaderValue::from_static("1");
-        reply.headers_mut().insert(header::RETRY_AFTER, soon);
+        return reply::with_header(reply, header::RETRY_AFTER, "1");
     }
     reply
 }

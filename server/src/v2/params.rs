@@ -85,8 +85,12 @@ impl Params {
         params.prev_exist = fields.optional_flag(Name::PrevExist)?;
         params.refresh = fields.flag(Name::Refresh)?;
         let value = fields.get(Name::Value).unwrap_or_default();
-        if params.refresh {
-            fields.check_refresh(value, params.ttl.is_some() || is_permanent_refresh)?;
+        if params.refresh && !value.is_empty() {
+            let cause = "A value was provided on a refresh";
+            return Err(Error::new(Code::RefreshValue, cause));
+        }
+        if params.refresh && params.ttl.is_none() && !is_permanent_refresh {
+            return Err(Error::new(Code::RefreshTtlRequired, "No TTL value set"));
         }
         params.min_index = fields.index(Name::MinIndex)?.unwrap_or_default();
         params.heartbeat = fields.heartbeat()?;
@@ -256,17 +260,6 @@ impl<'a> Fields<'a> {
         let seconds = seconds.ok_or_else(|| invalid(Code::InvalidField, Name::Heartbeat))?;
         Ok(Some(Duration::from_secs(seconds.into())))
     }
-
-    fn check_refresh(&self, value: &[u8], has_ttl: bool) -> Result<(), Error> {
-        if !value.is_empty() {
-            let cause = "A value was provided on a refresh";
-            return Err(Error::new(Code::RefreshValue, cause));
-        }
-        if !has_ttl {
-            return Err(Error::new(Code::RefreshTtlRequired, "No TTL value set"));
-        }
-        Ok(())
-    }
 }
 
 fn invalid(code: Code, name: Name) -> Error {
@@ -304,6 +297,10 @@ mod tests {
         assert_eq!(error.index, V2Index::ZERO);
     }
 
+    fn check_invalid(query: &str, code: u64, name: &str) {
+        check_bad(query, code, &format!("invalid value for {name:?}"));
+    }
+
     #[test]
     fn names_are_listed_in_enum_order() {
         for (slot, (name, text)) in NAMES.into_iter().enumerate() {
@@ -339,7 +336,7 @@ mod tests {
         }
         for text in ["", "tRue", "yes", "2", " 1"] {
             let query = format!("recursive={}", text.replace(' ', "+"));
-            check_bad(&query, 209, "invalid value for \"recursive\"");
+            check_invalid(&query, 209, "recursive");
         }
         assert_eq!(good("prevIndex=007", "").prev_index, Some(V2Index(7)));
         assert_eq!(good("prevIndex=0", "").prev_index, None);
@@ -354,24 +351,16 @@ mod tests {
             "1_0",
             "18446744073709551616",
         ] {
-            check_bad(
-                &format!("prevIndex={text}"),
-                203,
-                "invalid value for \"prevIndex\"",
-            );
+            check_invalid(&format!("prevIndex={text}"), 203, "prevIndex");
         }
         assert_eq!(good("ttl=", "").ttl, None);
         assert_eq!(good("ttl=0", "").ttl, Some(Duration::ZERO));
-        check_bad("ttl=10s", 202, "invalid value for \"ttl\"");
+        check_invalid("ttl=10s", 202, "ttl");
         let heartbeat = |text: &str| good(&format!("heartbeat={text}"), "").heartbeat;
         assert_eq!(heartbeat("15"), Some(Duration::from_secs(15)));
         assert_eq!(heartbeat("0"), Some(Duration::ZERO));
         for text in ["", "15s", "-1", "4294967296"] {
-            check_bad(
-                &format!("heartbeat={text}"),
-                209,
-                "invalid value for \"heartbeat\"",
-            );
+            check_invalid(&format!("heartbeat={text}"), 209, "heartbeat");
         }
     }
 
@@ -405,7 +394,7 @@ mod tests {
         }
         let waiting = "\"wait\" can only be used with GET requests";
         check_bad("wait=true&prevValue=", 209, waiting);
-        check_bad("stream=x&wait=true", 209, "invalid value for \"stream\"");
+        check_invalid("stream=x&wait=true", 209, "stream");
         check_bad(
             "refresh=true&value=v",
             211,

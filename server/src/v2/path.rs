@@ -36,27 +36,17 @@ fn unescape(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, [u8]>, BadEscape>
     let mut rest = &raw[first..];
     while let Some((&byte, after)) = rest.split_first() {
         parse_work::count(1);
-        match byte {
-            b'%' => {
-                let (high, low) = match *after {
-                    [high, low, ..] => (hex(high), hex(low)),
-                    _ => (None, None),
-                };
-                let (Some(high), Some(low)) = (high, low) else {
-                    let piece = &rest[..rest.len().min(3)];
-                    return Err(BadEscape(String::from_utf8_lossy(piece).into_owned()));
-                };
-                decoded.push(high << 4 | low);
-                rest = &rest[3..];
-            }
-            b'+' if plus_is_space => {
-                decoded.push(b' ');
-                rest = after;
-            }
-            other => {
-                decoded.push(other);
-                rest = after;
-            }
+        if byte == b'%' {
+            let digit = |at: usize| hex(*after.get(at)?);
+            let (Some(high), Some(low)) = (digit(0), digit(1)) else {
+                let piece = &rest[..rest.len().min(3)];
+                return Err(BadEscape(String::from_utf8_lossy(piece).into_owned()));
+            };
+            decoded.push(high << 4 | low);
+            rest = &rest[3..];
+        } else {
+            decoded.push(if byte == plus { b' ' } else { byte });
+            rest = after;
         }
     }
     Ok(Cow::Owned(decoded))

@@ -1,7 +1,6 @@
 //! `/v2/stats`: member, leader and store statistics.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
 use http::{Method, StatusCode};
@@ -123,13 +122,8 @@ pub async fn store(app: &App, method: &Method) -> Reply {
         ("expireCount", stats.expired),
         ("watchers", app.counts.watchers()),
     ];
-    let mut document = String::from("{");
-    for (name, number) in fields {
-        let comma = if document.len() > 1 { "," } else { "" };
-        let _ = write!(document, "{comma}\"{name}\":{number}");
-    }
-    document.push('}');
-    reply::json(StatusCode::OK, document)
+    let fields = fields.map(|(name, number)| format!("\"{name}\":{number}"));
+    reply::json(StatusCode::OK, format!("{{{}}}", fields.join(",")))
 }
 
 /// `GET /v2/stats/self`: this member and its leader.

@@ -96,11 +96,40 @@ pub(super) async fn serve_restricted(
     };
     let form = Form::of(params, request_headers);
     let node = app.node_for(request_headers);
+    let stream_reply = |header: Header, mut watcher: Watcher, kind: HeaderValue, opening| {
+        if let Some(record) = record {
+            watcher.set_meter(record.unread_meter());
+            record.facts(|facts| (facts.method, facts.watches) = ("v2 watch", 1));
+        }
+        let stream = WatchStream {
+            opening,
+            watching: Some((watcher, app.counts.watcher())),
+            node: app.node.clone(),
+            calendar: Arc::clone(&app.calendar),
+            form,
+            heartbeat: form.heartbeat(params.heartbeat),
+            denied_key,
+            record: record.cloned(),
+        };
+        app.calendar.observe(header.now);
+        let mut reply = Reply::new(Body::Watch(EventBody::boxed(stream)));
+        let fields = reply.headers_mut();
+        fields.insert(header::CONTENT_TYPE, kind);
+        headers::position(fields, header.revision, &header);
+        reply
+    };
     if form == Form::Events {
         // A browser reconnects to its original URL, so `Last-Event-ID` overrides `waitIndex`.
         let since = event_stream::resumed(request_headers)?.or(params.wait_index);
-        let heartbeat = params.heartbeat;
-        return Ok(serve_events(app, &node, filter, since, heartbeat, denied_key, record).await);
+        let reply = match begin_events(&node, filter, since).await {
+            Ok((header, watcher, first)) => {
+                let opening = event_stream::opening(&first);
+                stream_reply(header, watcher, event_stream::TYPE, Some(opening))
+            }
+            // The error goes inside the stream, or a browser would stop reconnecting.
+            Err(error) => put_off(&start_error(&node, error)),
+        };
+        return Ok(reply::with_header(reply, header::CACHE_CONTROL, "no-cache"));
     }
     let since = params.wait_index;
     let started = if params.stream {
@@ -109,8 +138,7 @@ pub(super) async fn serve_restricted(
         node.watch_once(filter, since).await
     };
     let (header, watcher) = started.map_err(|error| start_error(&node, error))?;
-    let stream = WatchStream::new(app, watcher, form, params.heartbeat, denied_key, record);
-    let reply = stream_reply(app, &header, reply::JSON, stream);
+    let reply = stream_reply(header, watcher, reply::JSON, None);
     if request_headers
         .get(headers::EVENTS)
         .is_some_and(|events| events == "none")
@@ -137,31 +165,6 @@ fn denial_encoder(is_event_stream: bool) -> fn() -> Bytes {
     } else {
         || Error::from(Denied::Credentials).document().into()
     }
-}
-
-/// Starts a watch as server-sent events. Errors are reported inside the stream, because a browser
-/// stops reconnecting after any other response.
-async fn serve_events(
-    app: &App,
-    node: &Node,
-    filter: Filter,
-    since: Option<V2Index>,
-    heartbeat: Option<Duration>,
-    denied_key: Option<Path>,
-    record: Option<&Record>,
-) -> Reply {
-    let mut reply = match begin_events(node, filter, since).await {
-        Ok((header, watcher, first)) => {
-            let mut stream =
-                WatchStream::new(app, watcher, Form::Events, heartbeat, denied_key, record);
-            stream.opening = Some(event_stream::opening(&first));
-            stream_reply(app, &header, event_stream::TYPE, stream)
-        }
-        Err(error) => put_off(&start_error(node, error)),
-    };
-    let no_cache = HeaderValue::from_static("no-cache");
-    reply.headers_mut().insert(header::CACHE_CONTROL, no_cache);
-    reply
 }
 
 /// An event stream that carries `error` as a comment and ends, so that a browser reconnects.
@@ -195,15 +198,6 @@ async fn begin_events(
     }
 }
 
-fn stream_reply(app: &App, header: &Header, kind: HeaderValue, stream: WatchStream) -> Reply {
-    app.calendar.observe(header.now);
-    let mut reply = Reply::new(Body::Watch(EventBody::boxed(stream)));
-    let fields = reply.headers_mut();
-    fields.insert(header::CONTENT_TYPE, kind);
-    headers::position(fields, header.revision, header);
-    reply
-}
-
 /// Polled only when the connection can accept more data, so a client that stops reading costs only
 /// its connection's buffers and a cursor.
 #[derive(Debug)]
@@ -220,30 +214,6 @@ struct WatchStream {
 }
 
 impl WatchStream {
-    fn new(
-        app: &App,
-        mut watcher: Watcher,
-        form: Form,
-        heartbeat: Option<Duration>,
-        denied_key: Option<Path>,
-        record: Option<&Record>,
-    ) -> Self {
-        if let Some(record) = record {
-            watcher.set_meter(record.unread_meter());
-            record.facts(|facts| (facts.method, facts.watches) = ("v2 watch", 1));
-        }
-        Self {
-            opening: None,
-            watching: Some((watcher, app.counts.watcher())),
-            node: app.node.clone(),
-            calendar: Arc::clone(&app.calendar),
-            form,
-            heartbeat: form.heartbeat(heartbeat),
-            denied_key,
-            record: record.cloned(),
-        }
-    }
-
     fn is_denied(&self, event: &Event) -> bool {
         let denied_key = self.denied_key.as_ref();
         denied_key.is_some_and(|path| NodeKinds::reveals_key(event, path))

@@ -8,11 +8,9 @@ use super::api::{Api, Availability};
 use super::history_monitor;
 use crate::auth::guests::warn_about_guests;
 use crate::auth::void_grants::remove_void_grants;
+use crate::sync::stopping;
 
 pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
-    let mut changes = api.app.node.member_changes();
-    // The driver closes this channel when the member begins to shut down.
-    let shutdown = async { while changes.changed().await.is_ok() {} };
     let guests = async {
         if serves_v2 {
             warn_about_guests(&api.app.node).await;
@@ -28,7 +26,7 @@ pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
         )
     };
     tokio::select! {
-        () = shutdown => {}
+        () = stopping(&api.app.node) => {}
         _ = work => {}
     }
     api.availability.send_replace(Availability::Stopping);

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::survey::Member;
 
+/// The discriminants are the values of the metric `quorate_health`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {

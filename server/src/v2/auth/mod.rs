@@ -206,17 +206,12 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
 }
 
 fn lower_case(document: Value) -> Value {
-    match document {
-        Value::Object(fields) => {
-            let fields = fields.into_iter();
-            let fields = fields.filter(|(_, value)| !value.is_null());
-            let fields = fields.map(|(name, value)| (name.to_lowercase(), lower_case(value)));
-            Value::Object(fields.collect())
-        }
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => {
-            document
-        }
-    }
+    let Value::Object(fields) = document else {
+        return document;
+    };
+    let fields = fields.into_iter().filter(|(_, value)| !value.is_null());
+    let fields = fields.map(|(name, value)| (name.to_lowercase(), lower_case(value)));
+    Value::Object(fields.collect())
 }
 
 /// Writes a list of names, or `null` if it was never set, as etcd does.
@@ -224,14 +219,7 @@ fn write_names(out: &mut Vec<u8>, names: Option<&[String]>) {
     let Some(names) = names else {
         return out.extend_from_slice(b"null");
     };
-    out.push(b'[');
-    for (position, name) in names.iter().enumerate() {
-        if position > 0 {
-            out.push(b',');
-        }
-        json::string(out, name.as_bytes());
-    }
-    out.push(b']');
+    json::array(out, names, |out, name| json::string(out, name.as_bytes()));
 }
 
 fn check_name(name: &str) -> Result<(), Failure> {
@@ -303,20 +291,14 @@ mod tests {
     #[test]
     fn enabling_needs_a_root_user_and_creates_the_guest_role() {
         let mut table = Table::default();
-        let mut toggle = |enable| {
-            let change = set_enabled(table.auth(), enable);
-            table.apply(change)
-        };
+        let mut toggle = |enable| table.apply(set_enabled(table.auth(), enable));
         assert_eq!(toggle(false), (409, "auth: already disabled".into()));
         let missing = "auth: No root user available, please create one";
         assert_eq!(toggle(true), (409, missing.into()));
         let root = parse(br#"{"user":"root","password":"x"}"#).expect("a user");
         let change = users::put(table.auth(), &root);
         assert_eq!(table.apply(change).0, 201);
-        let mut toggle = |enable| {
-            let change = set_enabled(table.auth(), enable);
-            table.apply(change)
-        };
+        let mut toggle = |enable| table.apply(set_enabled(table.auth(), enable));
         assert_eq!(toggle(true), (200, String::new()));
         assert_eq!(toggle(true), (409, "auth: already enabled".into()));
         assert_eq!(toggle(false), (200, String::new()));

@@ -68,14 +68,9 @@ pub(super) fn all(auth: &Auth) -> Vec<u8> {
     shown.push(Auth::ROOT);
     shown.sort_unstable();
     shown.dedup();
-    let mut out = b"{\"roles\":[".to_vec();
-    for (position, name) in shown.into_iter().enumerate() {
-        if position > 0 {
-            out.push(b',');
-        }
-        write(&mut out, auth, name);
-    }
-    out.extend_from_slice(b"]}\n");
+    let mut out = b"{\"roles\":".to_vec();
+    json::array(&mut out, &shown, |out, name| write(out, auth, name));
+    out.extend_from_slice(b"}\n");
     out
 }
 
@@ -97,19 +92,10 @@ pub(super) fn put(auth: &Auth, request: &RequestBody) -> Result<Change, Failure>
     let before = auth.roles().get(name);
     let (status, role) = if request.grants_or_revokes() {
         let before = before.ok_or_else(|| missing(name))?;
+        let (grant, revoke) = (&request.grant.kv, &request.revoke.kv);
         let role = Role {
-            read: merge(
-                "read",
-                &before.read,
-                &request.grant.kv.read,
-                &request.revoke.kv.read,
-            )?,
-            write: merge(
-                "write",
-                &before.write,
-                &request.grant.kv.write,
-                &request.revoke.kv.write,
-            )?,
+            read: merge("read", &before.read, &grant.read, &revoke.read)?,
+            write: merge("write", &before.write, &grant.write, &revoke.write)?,
         };
         if role == **before {
             let text = "auth: Role not updated. Use grant/revoke to update the role.";

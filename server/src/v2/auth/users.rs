@@ -46,26 +46,18 @@ impl RequestBody {
 
 /// Encodes all users. Omits names that begin with `_`, and roles that do not exist.
 pub(super) fn all(auth: &Auth) -> Vec<u8> {
-    let shown = auth
-        .users()
-        .iter()
-        .filter(|(name, _)| !name.starts_with('_'));
-    let mut out = b"{\"users\":".to_vec();
-    let mut separator = b'[';
-    for (name, user) in shown {
-        out.push(separator);
-        separator = b',';
-        let roles = roles_of(name, user).unwrap_or_default();
-        let role_exists = |role: &String| roles::exists(auth, role);
-        let roles: Vec<_> = roles.into_iter().filter(role_exists).collect();
-        write_with_roles(&mut out, auth, name, &roles);
+    let mut shown = Vec::from_iter(auth.users());
+    shown.retain(|(name, _)| !name.starts_with('_'));
+    if shown.is_empty() {
+        return b"{\"users\":null}\n".to_vec();
     }
-    let end: &[u8] = if separator == b'[' {
-        b"null}\n"
-    } else {
-        b"]}\n"
-    };
-    out.extend_from_slice(end);
+    let mut out = b"{\"users\":".to_vec();
+    json::array(&mut out, &shown, |out, (name, user)| {
+        let mut roles = roles_of(name, user).unwrap_or_default();
+        roles.retain(|role| roles::exists(auth, role));
+        write_with_roles(out, auth, name, &roles);
+    });
+    out.extend_from_slice(b"}\n");
     out
 }
 
@@ -197,13 +189,11 @@ fn store_user(status: StatusCode, name: &str, user: User, roles: Option<Vec<Stri
 fn write_with_roles(out: &mut Vec<u8>, auth: &Auth, name: &str, roles: &[String]) {
     out.extend_from_slice(b"{\"user\":");
     json::string(out, name.as_bytes());
-    let mut separator: &[u8] = b",\"roles\":[";
-    for role in roles {
-        out.extend_from_slice(separator);
-        separator = b",";
-        roles::write(out, auth, role);
+    if !roles.is_empty() {
+        out.extend_from_slice(b",\"roles\":");
+        json::array(out, roles, |out, role| roles::write(out, auth, role));
     }
-    out.extend_from_slice(if roles.is_empty() { b"}" } else { b"]}" });
+    out.push(b'}');
 }
 
 /// The error for an unknown user. etcd ends it with a period everywhere except on deletion.

@@ -1,6 +1,5 @@
 //! Adds, updates, promotes and removes members, and transfers leadership.
 
-use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
 use quorate_core::membership::{MembershipChange, MembershipError};
@@ -11,6 +10,7 @@ use tracing::warn;
 
 use super::list::{Member, document};
 use super::request::{Fields, parse_id, unknown};
+use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::v2::headers;
@@ -33,15 +33,12 @@ enum Action {
 }
 
 /// Handles a POST, PUT or DELETE, with checks in etcd's order.
-pub(super) async fn serve<B>(
+pub(super) async fn serve(
     app: &App,
     head: &Parts,
     rest: &[u8],
-    body: B,
-) -> Result<Reply, Failure>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-{
+    body: impl ByteBody,
+) -> Result<Reply, Failure> {
     app.admit_root(head).await?;
     let fields = Fields::read(app, head, body);
     let action = match (&head.method, rest, rest.strip_suffix(b"/promote")) {

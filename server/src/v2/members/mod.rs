@@ -61,10 +61,7 @@ async fn get(app: &App, head: &Parts, rest: &[u8]) -> Result<Reply, Failure> {
         (b"" | b"/", _) => Ok(MemberList::read(&app.node).await?.reply()),
         (b"/leader", _) => match MemberList::read(&app.node).await?.leader() {
             Some(leader) => Ok(document(StatusCode::OK, leader)),
-            None => Err(Failure::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "During election",
-            )),
+            None => Err(Failure::busy("During election")),
         },
         (b"/changes", Some(after)) => long_poll::serve(&app.node, after),
         _ => Err(Failure::missing("Not found")),

@@ -1,23 +1,23 @@
 //! Parses and validates the IDs and bodies of membership requests, with etcd's error messages.
 
-use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use quorate_core::NodeId;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::http::body_reader::SMALL_DOCUMENT_BYTES_MAX;
+use crate::http::body_reader::ByteBody;
 use crate::http::reply::Failure;
 use crate::state::App;
 
 pub(super) struct Fields(Map<String, Value>);
 
 impl Fields {
-    pub(super) async fn read<B>(app: &App, head: &Parts, body: B) -> Result<Self, Failure>
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
+    pub(super) async fn read(
+        app: &App,
+        head: &Parts,
+        body: impl ByteBody,
+    ) -> Result<Self, Failure> {
         let kind = head.headers.get(header::CONTENT_TYPE);
         let kind = media_type(&String::from_utf8_lossy(
             kind.map_or(b"", HeaderValue::as_bytes),
@@ -26,13 +26,7 @@ impl Fields {
             let text = format!("Bad Content-Type {kind}, accept application/json");
             return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
         }
-        let body = app
-            .intake
-            .read_document(head, body, SMALL_DOCUMENT_BYTES_MAX)
-            .await;
-        let body = body.map_err(|error| Failure::bad(error.to_string()))?;
-
-        Self::parse(&body)
+        Self::parse(&app.read_json(head, body).await?)
     }
 
     fn parse(body: &[u8]) -> Result<Self, Failure> {
@@ -140,20 +134,13 @@ mod tests {
         ] {
             assert_eq!(check_url(good), Ok(()), "{good}");
         }
+        let scheme = "URL scheme must be http, https, unix, or unixs: ";
+        let port = "URL address does not have the form \"host:port\": ";
         for (url, expected_text) in [
-            ("foo", "URL scheme must be http, https, unix, or unixs: "),
-            (
-                "ftp://127.0.0.1:9",
-                "URL scheme must be http, https, unix, or unixs: ",
-            ),
-            (
-                "http://127.0.0.1",
-                "URL address does not have the form \"host:port\": ",
-            ),
-            (
-                "http://[::1]",
-                "URL address does not have the form \"host:port\": ",
-            ),
+            ("foo", scheme),
+            ("ftp://127.0.0.1:9", scheme),
+            ("http://127.0.0.1", port),
+            ("http://[::1]", port),
             ("http://127.0.0.1:9/path", "URL must not contain a path: "),
         ] {
             assert_eq!(check_url(url), Err(format!("{expected_text}{url}")));
