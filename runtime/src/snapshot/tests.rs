@@ -12,11 +12,9 @@ use quorate_core::replica::Input;
 use quorate_core::snapshot::{
     Framer, SnapshotFrame, SnapshotRefusal, SnapshotReply, TransferLimits,
 };
-use quorate_core::store::{
-    Changes, Command, Content, Operation, Path, Put, Settings, Store, Value, When,
-};
+use quorate_core::store::{Changes, Operation, Settings, Store, Value};
 use quorate_core::wal::slice;
-use quorate_core::{ClusterTime, Index, LogId, Term};
+use quorate_core::{Index, LogId, Term};
 use tokio::io::{AsyncWrite, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 
 use super::frames::read_reply;
@@ -29,10 +27,12 @@ use quorate_storage::os::Os;
 use quorate_storage::rows::Compaction;
 use quorate_storage::snapshot::{FrameReader, Incoming, Summary};
 use quorate_storage::tables::Tables;
-use quorate_storage::testing::{DiskSpace, Scratch, files_below};
+use quorate_storage::testing::{Corruption, DiskSpace, Scratch, apply, files_below, put};
 use quorate_storage::values::{Values, Writer};
 
 const NO_FILES: [PathBuf; 0] = [];
+
+type Change = dyn Fn(usize, SnapshotFrame) -> Option<SnapshotFrame>;
 
 fn at(index: u64) -> LogId {
     LogId {
@@ -63,15 +63,10 @@ impl Sender {
             slice_bytes: 20_000,
             ..Settings::default()
         };
-        apply(&mut store, 1, Operation::Configure(settings));
+        apply(&mut store, Operation::Configure(settings));
         for key in 0..keys {
-            let put = Put {
-                path: Path::root().child(format!("key{key}").as_bytes()),
-                content: Content::Value(Value::from(vec![b'v'; value_bytes])),
-                when: When::Always,
-                ttl: None,
-            };
-            apply(&mut store, key + 2, Operation::Put(put));
+            let value = vec![b'v'; value_bytes];
+            apply(&mut store, put(&format!("/key{key}"), value));
         }
         let changes = store.take_changes();
         let tables = write(&data_dir, &changes);
@@ -91,16 +86,16 @@ impl Sender {
             SnapshotSource::open(&self.summary, self.tables.view(), &self.data_dir.history());
         Arc::new(source.expect("all files are there"))
     }
-}
 
-fn apply(store: &mut Store, index: u64, operation: Operation) {
-    let command = Command {
-        client: None,
-        admitted: None,
-        operation,
-    };
-    let applied = store.apply(at(index), ClusterTime(index), &command);
-    applied.expect("nothing is refused");
+    /// The encoded header, and the other frames as `change` returns them.
+    fn encode_with(&self, change: &Change) -> Vec<Vec<u8>> {
+        let source = self.source();
+        let header = SnapshotFrame::Header(source.header().clone());
+        let frames = read_frames(&source).enumerate();
+        let changed = frames.filter_map(|(at, frame)| change(at, frame.expect("readable")));
+        let all = std::iter::once(header).chain(changed);
+        all.map(|frame| codec::encode_snapshot(&frame)).collect()
+    }
 }
 
 fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
@@ -312,10 +307,8 @@ fn a_slice_marked_lost_does_not_prevent_a_transfer() {
     let (sender, receiver) = (Sender::new(600), Receiver::new());
     let history = sender.data_dir.history().path().to_owned();
     let name = slice::file_name(sender.source().header().slices[1].id);
-    let mut bytes = std::fs::read(history.join(&name)).expect("a slice");
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    std::fs::write(history.join(&name), bytes).expect("damaged");
+    let at = history.join(&name).metadata().expect("a slice").len() / 2;
+    Corruption::Flip { at, mask: 1 }.apply(&history.join(&name));
     std::fs::write(history.join(history::lost_marker(&name)), b"").expect("decided");
     assert!(runtime().block_on(send(&sender, &BreakingStreams::never(&receiver))));
     let store = receiver.arrived().expect("the driver was notified");
@@ -417,15 +410,8 @@ fn slices_that_the_receiver_has_are_not_sent_again() {
 
     // Corrupt a local slice. After the failure, none is reused.
     receiver.incoming.discard(at(601));
-    let id = sender.source().header().slices[0].id;
-    let path = receiver
-        .data_dir
-        .history()
-        .path()
-        .join(slice::file_name(id));
-    let mut bytes = std::fs::read(&path).expect("there");
-    bytes[100] ^= 1;
-    std::fs::write(&path, bytes).expect("written");
+    let name = slice::file_name(header.slices[0].id);
+    Corruption::Flip { at: 100, mask: 1 }.apply(&receiver.data_dir.history().path().join(name));
     assert!(!runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
     assert!(runtime.block_on(send(&sender, &BreakingStreams::never(&receiver))));
 }
@@ -482,11 +468,7 @@ fn a_full_disk_refuses_snapshots_and_a_restart_removes_leftovers() {
     let (sender, mut receiver) = (Sender::new(100), Receiver::new());
     receiver.space.set_has_space(false);
     let runtime = runtime();
-    let source = sender.source();
-    let frames = read_frames(&source);
-    let mut frames: Vec<_> = frames.map(|frame| frame.expect("readable")).collect();
-    frames.insert(0, SnapshotFrame::Header(source.header().clone()));
-    let frames = frames.iter().map(codec::encode_snapshot).collect();
+    let frames = sender.encode_with(&|_, frame| Some(frame));
     let replies = runtime.block_on(send_raw_frames(&receiver, frames));
     let refused = SnapshotReply::Refused(SnapshotRefusal::Disk);
     assert_eq!(replies.last(), Some(&refused));
@@ -521,34 +503,21 @@ async fn send_raw_frames(receiver: &Receiver, frames: Vec<Vec<u8>>) -> Vec<Snaps
 #[test]
 fn falsified_snapshots_are_refused() {
     let sender = Sender::new(600);
-    let source = sender.source();
-    let header = source.header().clone();
-    let first = codec::encode_snapshot(&SnapshotFrame::Header(header.clone()));
-    let frames: Vec<_> = read_frames(&source)
-        .map(|frame| frame.expect("readable"))
-        .collect();
-    let encode_with = |change: &dyn Fn(usize, SnapshotFrame) -> Option<SnapshotFrame>| {
-        let frames = frames.iter().cloned().enumerate();
-        let changed = frames.filter_map(|(at, frame)| change(at, frame));
-        let mut all = vec![first.clone()];
-        all.extend(changed.map(|frame| codec::encode_snapshot(&frame)));
-        all
-    };
-    let mut wrong_header = header.clone();
+    let mut wrong_header = sender.source().header().clone();
     wrong_header.hash ^= 1;
-    let mut other_hash = encode_with(&|_, frame| Some(frame));
+    let mut other_hash = sender.encode_with(&|_, frame| Some(frame));
     other_hash[0] = codec::encode_snapshot(&SnapshotFrame::Header(wrong_header));
-    let mut flipped = encode_with(&|_, frame| Some(frame));
+    let mut flipped = sender.encode_with(&|_, frame| Some(frame));
     let middle = flipped[2].len() / 2;
     flipped[2][middle] ^= 1;
-    let changed_row = encode_with(&|_, mut frame| {
+    let changed_row = sender.encode_with(&|_, mut frame| {
         if let SnapshotFrame::Rows(rows) = &mut frame {
             let position = rows.len() / 2;
             rows[position].1 = Value::from("another");
         }
         Some(frame)
     });
-    let changed_slice = encode_with(&|_, mut frame| {
+    let changed_slice = sender.encode_with(&|_, mut frame| {
         if let SnapshotFrame::Slice { place, bytes, .. } = &mut frame
             && *place == 1
         {
@@ -556,8 +525,9 @@ fn falsified_snapshots_are_refused() {
         }
         Some(frame)
     });
-    let no_header = encode_with(&|_, frame| Some(frame)).split_off(1);
-    let missing_slice = encode_with(&|at, frame| (at != 1).then_some(frame));
+    let mut no_header = sender.encode_with(&|_, frame| Some(frame));
+    let first = no_header.remove(0);
+    let missing_slice = sender.encode_with(&|at, frame| (at != 1).then_some(frame));
     let cases = [
         ("no header", no_header),
         ("a header twice", vec![first.clone(), first.clone()]),

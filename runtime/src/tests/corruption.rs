@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use quorate_core::EndReason;
 
+use super::directory::refusal;
 use super::*;
 use quorate_storage::testing::{Corruption, files_below};
 
@@ -19,9 +20,8 @@ struct Sample {
 /// Builds a directory with several checkpoints, closed slices and entries after the last
 /// checkpoint.
 async fn sample(kill: bool) -> Sample {
-    let scratch = Scratch::new();
+    let (scratch, node, running) = open_new().await;
     let mut expected = Contents::new();
-    let (node, running) = open(scratch.path()).await;
     use_small_slices(&node).await;
     fill(&node, 0, 150, &mut expected).await;
     running.stop().await.expect("a clean shutdown");
@@ -89,11 +89,7 @@ async fn check(sample: &Sample, file: &PathBuf, damage: Corruption) -> Option<St
 async fn check_all(sample: &Sample) {
     let (mut refused, mut survived) = (0, 0);
     for file in files_below(sample.scratch.path()) {
-        let name = file
-            .file_name()
-            .expect("a name")
-            .to_string_lossy()
-            .into_owned();
+        let name = file.file_name().expect("a name").to_string_lossy();
         for damage in Corruption::of(&sample.scratch.path().join(&file), SAMPLED) {
             match check(sample, &file, damage).await {
                 None => survived += 1,
@@ -102,7 +98,7 @@ async fn check_all(sample: &Sample) {
                     let pointed = name == "current" && message.contains("/v")
                         || name == "CURRENT" && message.contains("tables.");
                     assert!(
-                        message.contains(&name) || pointed,
+                        message.contains(&*name) || pointed,
                         "{file:?} {damage:?}: {message}"
                     );
                     refused += 1;
@@ -127,9 +123,8 @@ async fn corruption_after_a_kill_is_reported_or_repaired() {
 #[tokio::test]
 async fn lost_tables_are_rebuilt_from_a_complete_log() {
     for lost in ["tables.1", "tables.1/keyspaces", "tables.1/version"] {
-        let scratch = Scratch::new();
+        let (scratch, node, running) = open_new().await;
         let mut expected = Contents::new();
-        let (node, running) = open(scratch.path()).await;
         fill(&node, 0, 10, &mut expected).await;
         running.stop().await.expect("a clean shutdown");
         Corruption::Delete.apply(&scratch.path().join(lost));
@@ -154,10 +149,7 @@ async fn a_lost_slice_is_reported_to_the_watches_that_need_it() {
         Corruption::Delete.apply(&scratch.path().join(name));
         let (node, _running) = open(scratch.path()).await;
         assert_eq!(contents(&node).await, sample.contents);
-        let (_, mut watcher) = node
-            .watch(all_keys(), Some(V2Index(1)))
-            .await
-            .expect("begun");
+        let mut watcher = watch(&node, all_keys(), Some(V2Index(1))).await;
         let Some(WatchItem::End(end)) = watcher.next().await else {
             panic!("the watch did not end at the lost slice");
         };
@@ -169,8 +161,7 @@ async fn a_lost_slice_is_reported_to_the_watches_that_need_it() {
 /// the state hash. The member must start all the same.
 #[tokio::test]
 async fn a_corrupt_overwritten_value_costs_only_the_history_before_the_start() {
-    let scratch = Scratch::new();
-    let (node, running) = open(scratch.path()).await;
+    let (scratch, node, running) = open_new().await;
     let values = ["old", "new"].map(|text| text.repeat(1000));
     for round in 0..40 {
         // Enough for the log to be trimmed, and for the cluster format to allow value files.
@@ -260,8 +251,7 @@ async fn a_failed_defragmentation_has_reported_corrupt_tables_and_a_stop_repairs
 
 #[tokio::test]
 async fn an_old_copy_of_the_log_is_refused() {
-    let scratch = Scratch::new();
-    let (node, running) = open(scratch.path()).await;
+    let (scratch, node, running) = open_new().await;
     fill(&node, 0, 10, &mut Contents::new()).await;
     running.stop().await.expect("a clean shutdown");
     let old = Scratch::copy_of(&scratch.path().join("wal"));
@@ -270,9 +260,6 @@ async fn an_old_copy_of_the_log_is_refused() {
     running.stop().await.expect("a clean shutdown");
     fs::remove_dir_all(scratch.path().join("wal")).expect("removed");
     fs::rename(old.path(), scratch.path().join("wal")).expect("moved");
-    let error = try_open(scratch.path())
-        .await
-        .map(drop)
-        .expect_err("the WAL is older than the tables");
+    let error = refusal(scratch.path()).await;
     assert!(error.to_string().contains("wal"), "{error}");
 }

@@ -9,17 +9,13 @@ use super::*;
 use quorate_storage::files::Directory;
 use quorate_storage::testing::files_below;
 
-async fn refusal(directory: &FilePath) -> StartError {
-    match try_open(directory).await {
-        Err(error) => error,
-        Ok(_) => panic!("{} was taken", directory.display()),
-    }
+pub(super) async fn refusal(directory: &FilePath) -> StartError {
+    try_open(directory).await.expect_err("it is refused")
 }
 
 #[tokio::test]
 async fn a_directory_in_use_is_refused() {
-    let scratch = Scratch::new();
-    let (_node, running) = open(scratch.path()).await;
+    let (scratch, _node, running) = open_new().await;
     let error = refusal(scratch.path()).await;
     assert!(matches!(error, StartError::InUse { .. }), "{error}");
     running.stop().await.expect("a clean shutdown");
@@ -39,9 +35,7 @@ async fn empty_directories_are_formatted_only_if_the_options_allow_it() {
         }
         let mut existing = options(&directory);
         existing.format = false;
-        let error = open_with(existing.clone(), DiskSpace::default())
-            .await
-            .map(drop);
+        let error = open_with(existing.clone(), DiskSpace::default()).await;
         assert!(
             matches!(error, Err(StartError::Unformatted { .. })),
             "{error:?}"
@@ -68,10 +62,7 @@ async fn a_foreign_directory_is_refused_and_left_unchanged() {
         fs::create_dir_all(scratch.path().join(name)).expect("made");
         let error = refusal(scratch.path()).await;
         assert!(error.to_string().contains(expected), "{error}");
-        assert_eq!(
-            files_below(scratch.path()),
-            Vec::<std::path::PathBuf>::new()
-        );
+        assert_eq!(files_below(scratch.path()), [] as [&FilePath; 0]);
     }
 }
 
@@ -101,8 +92,7 @@ async fn unrelated_files_and_empty_directories_are_left_alone() {
 
 #[tokio::test]
 async fn another_version_is_refused() {
-    let scratch = Scratch::new();
-    let (_node, running) = open(scratch.path()).await;
+    let (scratch, _node, running) = open_new().await;
     running.stop().await.expect("a clean shutdown");
     let mut root = Directory::new(scratch.path().to_owned(), DiskSpace::default().disk());
     metadata_file::store(&mut root, "version", &[99]).expect("written");
@@ -113,8 +103,7 @@ async fn another_version_is_refused() {
 
 #[tokio::test]
 async fn interrupted_formatting_starts_over() {
-    let scratch = Scratch::new();
-    let (_node, running) = open(scratch.path()).await;
+    let (scratch, _node, running) = open_new().await;
     running.stop().await.expect("a clean shutdown");
     fs::write(scratch.path().join("formatting"), b"").expect("written");
     fs::remove_file(scratch.path().join("version")).expect("removed");
@@ -154,8 +143,7 @@ async fn other_users_cannot_read_a_data_directory() {
 
 #[tokio::test]
 async fn leftovers_are_removed() {
-    let scratch = Scratch::new();
-    let (node, running) = open(scratch.path()).await;
+    let (scratch, node, running) = open_new().await;
     use_small_slices(&node).await;
     fill(&node, 0, 50, &mut Contents::new()).await;
     running.stop().await.expect("a clean shutdown");

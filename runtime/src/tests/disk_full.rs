@@ -4,6 +4,14 @@ use std::collections::BTreeSet;
 
 use super::*;
 
+const FAILED_CHECKPOINTS: &str = "quorate_checkpoints_failed_total ";
+
+fn metric(node: &Node, name: &str) -> u64 {
+    let text = node.metrics().encode();
+    let value = text.lines().find_map(|line| line.strip_prefix(name));
+    value.expect("exported").trim().parse().expect("a number")
+}
+
 /// Starts a member whose disk becomes full before its first checkpoint.
 async fn open_and_fill_disk(scratch: &Scratch, space: &DiskSpace) -> ((Node, Running), Contents) {
     let mut options = options(scratch.path());
@@ -69,14 +77,10 @@ async fn failed_checkpoints_are_retried_and_lose_nothing() {
     let mut expected = Contents::new();
     fill(&node, 0, 50, &mut expected).await;
     space.set_has_space(false);
-    let failed = || {
-        let text = node.metrics().encode();
-        !text.contains("quorate_checkpoints_failed_total 0")
-    };
     // These writes may be refused. They only need to trigger a checkpoint.
     let mut unknown = BTreeSet::new();
     for n in 0_u32.. {
-        if failed() {
+        if metric(&node, FAILED_CHECKPOINTS) > 0 {
             break;
         }
         let (key, value) = (format!("/tried/{n}"), "y".repeat(300));
@@ -110,19 +114,13 @@ async fn a_disk_is_full_until_the_checkpoint_fits() {
     let space = DiskSpace::default();
     let (node, running) = open_on(scratch.path(), &space).await;
     space.set_scarce(true);
-    let metric = |name: &str| {
-        let text = node.metrics().encode();
-        let value = text.lines().find_map(|line| line.strip_prefix(name));
-        let value = value.expect("the metric is exported").trim();
-        value.parse::<u64>().expect("a number")
-    };
-    let failed = || metric("quorate_checkpoints_failed_total ");
-    while metric("quorate_disk_full ") == 0 {
+    let failed = || metric(&node, FAILED_CHECKPOINTS);
+    while metric(&node, "quorate_disk_full ") == 0 {
         let _ = put(&node, "/tried", &"y".repeat(300)).await;
     }
     let before = failed();
     while failed() < before + 2 {
-        assert_eq!(metric("quorate_disk_full "), 1);
+        assert_eq!(metric(&node, "quorate_disk_full "), 1);
         sleep(Duration::from_millis(20)).await;
     }
     space.set_scarce(false);
@@ -142,8 +140,7 @@ async fn a_stop_without_a_last_checkpoint_loses_nothing() {
 
 #[tokio::test]
 async fn a_member_that_starts_on_a_full_disk_serves_reads_and_recovers() {
-    let scratch = Scratch::new();
-    let (node, running) = open(scratch.path()).await;
+    let (scratch, node, running) = open_new().await;
     let mut expected = Contents::new();
     fill(&node, 0, 20, &mut expected).await;
     running.stop().await.expect("a clean shutdown");

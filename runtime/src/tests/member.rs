@@ -28,8 +28,7 @@ async fn acknowledged_writes_survive_a_stop_or_a_kill() {
 
 #[tokio::test]
 async fn history_is_read_back_from_its_slices() {
-    let scratch = Scratch::new();
-    let (node, running) = open(scratch.path()).await;
+    let (scratch, node, running) = open_new().await;
     use_small_slices(&node).await;
     fill(&node, 0, 300, &mut Contents::new()).await;
     let before = history(&node).await;
@@ -51,8 +50,7 @@ async fn history_is_read_back_from_its_slices() {
 
 #[tokio::test]
 async fn checkpoints_write_changed_rows_and_trim_the_log() {
-    let scratch = Scratch::new();
-    let (node, running) = open(scratch.path()).await;
+    let (scratch, node, running) = open_new().await;
     fill(&node, 0, 2000, &mut Contents::new()).await;
     let (done, bytes) = node.metrics().checkpoints();
     assert!(
@@ -68,8 +66,7 @@ async fn checkpoints_write_changed_rows_and_trim_the_log() {
 
 #[tokio::test]
 async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
-    let scratch = Scratch::new();
-    let (node, running) = open(scratch.path()).await;
+    let (_scratch, node, running) = open_new().await;
     use_small_slices(&node).await;
     let filter = Filter {
         path: path("/d1"),
@@ -97,10 +94,7 @@ async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
         let text = notice.rendered(|event| event.path.to_vec().into());
         assert_eq!(&text[..], &notice.event.path[..]);
     }
-    let Some(WatchItem::Event(first)) = once.next().await else {
-        panic!("no first event");
-    };
-    assert_eq!(first.event.id.index(), V2Index(2));
+    assert_eq!(next_event(&mut once).await.id.index(), V2Index(2));
     drop(once);
 
     running.stop().await.expect("a clean shutdown");
@@ -113,12 +107,10 @@ async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
 
 #[tokio::test]
 async fn a_dropped_watch_is_forgotten() {
-    let scratch = Scratch::new();
-    let (node, _running) = open(scratch.path()).await;
+    let (_scratch, node, _running) = open_new().await;
     let mut watchers = Vec::new();
     for _ in 0..10 {
-        let (_, watcher) = node.watch(all_keys(), None).await.expect("the watch opens");
-        watchers.push(watcher);
+        watchers.push(watch(&node, all_keys(), None).await);
     }
     let (_, _, watches) = node.view().await.expect("the member runs").status.pending;
     assert_eq!(watches, 10);
@@ -131,8 +123,7 @@ async fn a_dropped_watch_is_forgotten() {
 
 #[tokio::test]
 async fn a_stop_ends_all_pending_requests() {
-    let scratch = Scratch::new();
-    let (node, running) = open(scratch.path()).await;
+    let (scratch, node, running) = open_new().await;
     let writers: Vec<_> = (0..50)
         .map(|n| {
             let node = node.clone();
@@ -160,8 +151,7 @@ async fn a_stop_ends_all_pending_requests() {
 
 #[tokio::test]
 async fn the_view_and_the_metrics_name_the_leader() {
-    let scratch = Scratch::new();
-    let (node, _running) = open(scratch.path()).await;
+    let (_scratch, node, _running) = open_new().await;
     fill(&node, 0, 3, &mut Contents::new()).await;
     let status = node.view().await.expect("the member runs").status;
     assert_eq!(status.leader, Some(node.id()));
@@ -204,10 +194,8 @@ async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
         let (header, mut watcher) = node.watch(filter, None).await.expect("the watch opens");
         readers.spawn(async move {
             for offset in 1..=WRITES {
-                let Some(WatchItem::Event(notice)) = watcher.next().await else {
-                    panic!("the watch ended before event {offset}");
-                };
-                assert_eq!(notice.event.id.index().0, header.revision.0 + offset);
+                let event = next_event(&mut watcher).await;
+                assert_eq!(event.id.index().0, header.revision.0 + offset);
             }
             watcher
         });

@@ -11,20 +11,20 @@ mod wal_dir;
 
 use std::collections::BTreeMap;
 use std::path::Path as FilePath;
+use std::sync::Arc;
 
 use quorate_core::store::{
-    Body, Command, Consistency, Content, Filter, Operation, Path, Put, Query, Response, Settings,
-    Tree, Value, When,
+    Body, Consistency, Event, Filter, Operation, Path, Query, Response, Settings, Tree,
 };
 use quorate_core::wal::WalLimits;
 use quorate_core::{Config, Duration, RequestError, V2Index};
 use tokio::time::{sleep, timeout};
 
 use crate::lifecycle::{Running, start_in};
-use crate::mailbox::watcher::WatchItem;
+use crate::mailbox::watcher::{WatchItem, Watcher};
 use crate::node::Node;
 use crate::{ExtendedOptions, Options, StartError};
-use quorate_storage::testing::{DiskSpace, Scratch};
+use quorate_storage::testing::{self, DiskSpace, Scratch};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -51,6 +51,13 @@ fn options(directory: &FilePath) -> Options {
 
 async fn open(directory: &FilePath) -> (Node, Running) {
     open_on(directory, &DiskSpace::default()).await
+}
+
+/// Starts a member in a new directory.
+async fn open_new() -> (Scratch, Node, Running) {
+    let scratch = Scratch::new();
+    let (node, running) = open(scratch.path()).await;
+    (scratch, node, running)
 }
 
 async fn open_on(directory: &FilePath, space: &DiskSpace) -> (Node, Running) {
@@ -106,22 +113,14 @@ fn path(text: &str) -> Path {
 }
 
 async fn put(node: &Node, key: &str, value: &str) -> Result<Response, RequestError> {
-    let put = Put {
-        path: path(key),
-        content: Content::Value(Value::from(value)),
-        when: When::Always,
-        ttl: None,
-    };
-    propose(node, Operation::Put(put)).await
+    let operation = testing::put(key, value);
+    node.propose(testing::command(operation)).await
 }
 
-async fn propose(node: &Node, operation: Operation) -> Result<Response, RequestError> {
-    let command = Command {
-        client: None,
-        admitted: None,
-        operation,
-    };
-    node.propose(command).await
+/// Proposes an operation, and expects it to succeed.
+async fn propose(node: &Node, operation: Operation) {
+    let command = testing::command(operation);
+    node.propose(command).await.expect("applied");
 }
 
 async fn use_small_slices(node: &Node) {
@@ -129,9 +128,7 @@ async fn use_small_slices(node: &Node) {
         slice_bytes: 1 << 10,
         ..Settings::default()
     };
-    propose(node, Operation::Configure(settings))
-        .await
-        .expect("configured");
+    propose(node, Operation::Configure(settings)).await;
 }
 
 async fn get(node: &Node, key: &str) -> Result<Response, RequestError> {
@@ -182,22 +179,25 @@ async fn fill(node: &Node, round: u32, count: u32, contents: &mut Contents) {
     }
 }
 
+async fn watch(node: &Node, filter: Filter, since: Option<V2Index>) -> Watcher {
+    node.watch(filter, since).await.expect("the watch opens").1
+}
+
+async fn next_event(watcher: &mut Watcher) -> Arc<Event> {
+    match watcher.next().await {
+        Some(WatchItem::Event(notice)) => Arc::clone(&notice.event),
+        other => panic!("expected an event, not {other:?}"),
+    }
+}
+
 async fn history(node: &Node) -> Vec<(V2Index, String, String)> {
     let revision = node.view().await.expect("the member runs").status.revision;
-    let (_, mut watcher) = node
-        .watch(all_keys(), Some(V2Index(1)))
-        .await
-        .expect("kept");
+    let mut watcher = watch(node, all_keys(), Some(V2Index(1))).await;
     let mut events: Vec<(V2Index, _, _)> = Vec::new();
     while events.last().is_none_or(|(index, ..)| *index < revision) {
-        match watcher.next().await {
-            Some(WatchItem::Event(notice)) => {
-                let event = &notice.event;
-                let value = event.node.value.clone().unwrap_or_default().to_string();
-                events.push((event.id.index(), event.path.to_string(), value));
-            }
-            other => panic!("history ends after {events:?} with {other:?}"),
-        }
+        let event = next_event(&mut watcher).await;
+        let value = event.node.value.clone().unwrap_or_default().to_string();
+        events.push((event.id.index(), event.path.to_string(), value));
     }
     events
 }

@@ -24,11 +24,7 @@ async fn oldest_readable(node: &Node) -> V2Index {
     };
     let (header, mut watcher) = node.watch(all_keys(), Some(oldest)).await.expect("a watch");
     for index in oldest.0..=header.revision.0 {
-        let item = watcher.next().await;
-        let Some(WatchItem::Event(notice)) = &item else {
-            panic!("index {index}: {item:?}")
-        };
-        assert_eq!(notice.event.id.index(), V2Index(index));
+        assert_eq!(next_event(&mut watcher).await.id.index(), V2Index(index));
     }
     oldest
 }
@@ -73,9 +69,7 @@ async fn deleted_rows_are_compacted_away_when_space_is_short() {
         path: path("/big"),
         scope: Scope::Tree,
     };
-    propose(&node, Operation::Delete(delete))
-        .await
-        .expect("deleted");
+    propose(&node, Operation::Delete(delete)).await;
     space.report_available(|| 16 << 10);
     let table_bytes = &node.metrics().storage.checkpoint.table_bytes;
     let are_small = async || (table_bytes.get() < 32 << 10).then_some(());

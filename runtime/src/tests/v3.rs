@@ -4,6 +4,7 @@ use quorate_core::store::v3::{
     HistoryPosition, HistoryQuery, KeyRange, KeyValue, Op, OpResult, Range, Reply, Request, Watch,
     WatchUpdate,
 };
+use quorate_core::store::{Content, Put, When};
 
 use super::*;
 use crate::WatchStream;
@@ -38,9 +39,7 @@ async fn reads_of_the_past_open_no_files_of_other_keys() {
         when: When::Exists,
         ttl: Some(Duration::from_secs(3600)),
     };
-    propose(&node, Operation::Put(expiring))
-        .await
-        .expect("updated");
+    propose(&node, Operation::Put(expiring)).await;
     for n in 0..OTHERS {
         write(&node, &format!("/b/{}", n % 7), &large("b")).await;
     }
@@ -95,8 +94,7 @@ async fn reads_of_the_past_open_no_files_of_other_keys() {
 
 #[tokio::test]
 async fn compacting_and_defragmenting_keep_history_and_a_purge_frees_it() {
-    let directory = Scratch::new();
-    let (node, running) = open(directory.path()).await;
+    let (directory, node, running) = open_new().await;
     use_small_slices(&node).await;
     for n in 0..20 {
         write(&node, &format!("/{}", n % 2), &large("x")).await;
@@ -132,8 +130,7 @@ async fn compacting_and_defragmenting_keep_history_and_a_purge_frees_it() {
 
 #[tokio::test]
 async fn past_revisions_are_read_and_watched_after_a_restart() {
-    let directory = Scratch::new();
-    let (node, running) = open(directory.path()).await;
+    let (directory, node, running) = open_new().await;
     use_small_slices(&node).await;
     // Together the events exceed the credit of a watch.
     let value = |revision: i64| revision.to_string().repeat(40_000);

@@ -1,4 +1,4 @@
-//! Test helpers: scratch directories, file corruption and a disk that fills up on request.
+//! Test helpers: writes, scratch directories, file corruption and a disk that fills up on request.
 
 #![expect(
     missing_docs,
@@ -7,18 +7,47 @@
 )]
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::SystemTime;
 
+use quorate_core::store::{self, Command, Content, Operation, Put, Store, Value, When};
+use quorate_core::{ClusterTime, LogId, Term};
+
 use crate::disk::{self, Disk, Entry, FileSystem, Limits, Metadata, Mode, Volume};
 use crate::error::StartError;
 use crate::os::Os;
 use crate::rows::{Changes, Compaction, MergeKind, RowFile, RowView, Rows, Stats, TablesError};
+
+/// An unconditional v2 write.
+pub fn put(key: &str, value: impl Into<Value>) -> Operation {
+    Operation::Put(Put {
+        path: store::Path::new(key.as_bytes()).expect("a clean path"),
+        content: Content::Value(value.into()),
+        when: When::Always,
+        ttl: None,
+    })
+}
+
+pub const fn command(operation: Operation) -> Command {
+    Command {
+        client: None,
+        admitted: None,
+        operation,
+    }
+}
+
+/// Applies `operation` as the next entry of term 1.
+pub fn apply(store: &mut Store, operation: Operation) {
+    let (term, index) = (Term(1), store.applied().index.next());
+    let (id, stamp) = (LogId { term, index }, ClusterTime(index.0));
+    let applied = store.apply(id, stamp, &command(operation));
+    applied.expect("nothing is refused");
+}
 
 /// A temporary directory that is removed on drop.
 #[derive(Debug)]
@@ -132,21 +161,15 @@ impl Corruption {
     }
 
     pub fn apply(self, file: &Path) {
-        let open = || {
-            OpenOptions::new()
-                .read(true)
-                .write(true)
-                .open(file)
-                .expect("opens")
-        };
+        let open = || Os.open(file, Mode::Write).expect("opens");
         match self {
             Self::Flip { at, mask } => {
                 let file = open();
                 let mut byte = [0];
-                file.read_exact_at(&mut byte, at).expect("a byte");
-                file.write_all_at(&[byte[0] ^ mask], at).expect("flipped");
+                file.read_at(&mut byte, at).expect("a byte");
+                file.write_at(&[byte[0] ^ mask], at).expect("flipped");
             }
-            Self::Truncate { to } => open().set_len(to).expect("cut"),
+            Self::Truncate { to } => open().set_length(to).expect("cut"),
             Self::Delete if file.is_dir() => fs::remove_dir_all(file).expect("deleted"),
             Self::Delete => fs::remove_file(file).expect("deleted"),
         }

@@ -5,10 +5,8 @@ use std::path::PathBuf;
 
 use quorate_core::snapshot::Framer;
 use quorate_core::store::v3::KeyRange;
-use quorate_core::store::{
-    Command, Content, Operation, Path, Put, Settings, SliceReader, Store, Value, When,
-};
-use quorate_core::{ClusterTime, Index, LogId, Term, wal};
+use quorate_core::store::{Operation, Settings, SliceReader, Store};
+use quorate_core::wal;
 
 use super::*;
 use crate::files::Directory;
@@ -17,7 +15,7 @@ use crate::load::{load, load_with};
 use crate::os::Os;
 use crate::rows::Compaction;
 use crate::snapshot::{FrameReader, SnapshotSource, Summary};
-use crate::testing::{Corruption, DiskSpace, Scratch, files_below};
+use crate::testing::{Corruption, DiskSpace, Scratch, apply, files_below, put};
 use crate::values;
 use crate::values::packed::Kind;
 
@@ -51,10 +49,7 @@ impl Member {
             scratch,
             space,
         };
-        member.apply(Operation::Configure(Settings {
-            history_bytes: 80_000,
-            ..Settings::default()
-        }));
+        member.configure(|it| it.history_bytes = 80_000);
         member
     }
 
@@ -83,24 +78,14 @@ impl Member {
         [values, slice, index]
     }
 
-    fn apply(&mut self, operation: Operation) {
-        let (term, index) = (Term(1), Index(self.store.applied().index.0 + 1));
-        let command = Command {
-            client: None,
-            admitted: None,
-            operation,
-        };
-        let applied = (self.store).apply(LogId { term, index }, ClusterTime(index.0), &command);
-        applied.expect("nothing is refused");
+    fn configure(&mut self, change: impl FnOnce(&mut Settings)) {
+        let mut settings = Settings::default();
+        change(&mut settings);
+        apply(&mut self.store, Operation::Configure(settings));
     }
 
     fn put(&mut self, key: u64, number: u64) {
-        self.apply(Operation::Put(Put {
-            path: Path::root().child(key.to_string().as_bytes()),
-            content: Content::Value(Value::from(value(number))),
-            when: When::Always,
-            ttl: None,
-        }));
+        apply(&mut self.store, put(&format!("/{key}"), value(number)));
     }
 
     fn checkpoint(&mut self) {
@@ -208,10 +193,7 @@ fn each_value_is_written_once() {
 #[test]
 fn the_index_grows_with_the_files_and_a_start_reads_only_their_newest_lists() {
     let mut member = Member::new();
-    member.apply(Operation::Configure(Settings {
-        slice_bytes: 200_000,
-        ..Settings::default()
-    }));
+    member.configure(|it| it.slice_bytes = 200_000);
     for number in 0..2000 {
         member.put(number * number % 17, number);
         if number % 100 == 99 {
@@ -475,10 +457,7 @@ fn a_corrupt_slice_is_marked_lost_after_a_read_has_failed() {
 /// A member with `rounds` slices, in each of which the even keys from 1000 to 2998 are written.
 fn member_with_history(rounds: u64) -> Member {
     let mut member = Member::new();
-    member.apply(Operation::Configure(Settings {
-        slice_bytes: 4_000_000,
-        ..Settings::default()
-    }));
+    member.configure(|it| it.slice_bytes = 4_000_000);
     for number in 0..(rounds + 1) * 1000 {
         member.put(1000 + number % 1000 * 2, number);
     }

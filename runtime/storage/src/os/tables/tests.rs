@@ -167,14 +167,10 @@ fn corruption_is_reported_or_repaired() {
                 ),
                 Err(error) => {
                     let text = error.to_string();
-                    let name = file
-                        .file_name()
-                        .expect("a name")
-                        .to_string_lossy()
-                        .into_owned();
+                    let name = file.file_name().expect("a name").to_string_lossy();
                     let by_pointer = name == "current" && text.contains("/v");
                     assert!(
-                        text.contains(&name) || by_pointer,
+                        text.contains(&*name) || by_pointer,
                         "{file:?} {damage:?}: {text}"
                     );
                     refused += 1;
@@ -226,13 +222,8 @@ fn open_files_do_not_grow_with_the_tables() {
             .ingest(&mut [Ok(change)].into_iter())
             .expect("ingested");
     }
-    assert_eq!(
-        (
-            tables.view().rows_after(None).count(),
-            tables.state.table_count()
-        ),
-        (100, 100)
-    );
+    assert_eq!(tables.view().rows_after(None).count(), 100);
+    assert_eq!(tables.state.table_count(), 100);
     let open = fs::read_dir("/proc/self/fd")
         .expect("procfs")
         .filter_map(|entry| fs::read_link(entry.ok()?.path()).ok())
