@@ -18,7 +18,7 @@ use crate::identity::Identity;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::PeerMetrics;
-use crate::transport::{Arrival, StartingPort, Transport, TransportOptions};
+use crate::transport::{self, Arrival, StartingPort, Transport, TransportOptions};
 
 const LISTEN_RETRY: Duration = Duration::from_secs(1);
 
@@ -56,7 +56,7 @@ impl Peers {
             options: TransportOptions {
                 format_max: format_max.clamp(ClusterFormat::V1, ClusterFormat::MAX),
                 tls_options: context.extended.peer_tls.clone(),
-                ..TransportOptions::new(listen, tls, token, me, BTreeMap::new())
+                ..TransportOptions::new(listen, tls, token, me)
             },
             identity: Arc::clone(&context.identity),
             inbox: Arc::clone(context.inbox),
@@ -84,8 +84,12 @@ impl Peers {
         &mut self,
         initial: BTreeMap<String, Vec<String>>,
     ) -> Result<&Transport, StartError> {
+        let sockets = match self.starting_port.take() {
+            Some(port) => port.into_sockets(),
+            None => transport::listen(&self.options.listen)?,
+        };
         let transport = Transport::start(
-            self.starting_port.take(),
+            sockets,
             TransportOptions {
                 peers: initial,
                 ..self.options.clone()

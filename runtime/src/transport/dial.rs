@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quinn::ClientConfig;
+use quinn::{ClientConfig, Endpoint};
 use quorate_util::DnsCache;
 use quorate_util::zones::bare_host;
 use tokio::time::{sleep, timeout};
@@ -18,6 +18,7 @@ use super::network::Network;
 use super::options::Limits;
 use super::peer::Peer;
 use super::refusal::{CODE_DUPLICATE, Failure, Reason, RemoteName};
+use super::tls::Credentials;
 use crate::identity;
 
 pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
@@ -63,7 +64,7 @@ async fn dial_all(
     let previous = last_failure.take();
     let (mut errors, mut is_duplicate) = (Vec::new(), false);
     for url in &peer.urls() {
-        let (host, addresses) = match resolve(network, url).await {
+        let (host, addresses) = match resolve(&network.names, &network.limits, url).await {
             Ok(found) => found,
             Err(error) => {
                 errors.push(error);
@@ -109,21 +110,23 @@ async fn dial_all(
 }
 
 pub(super) async fn connect(
-    network: &Network,
+    dialing: &[Option<Endpoint>; 2],
+    credentials: &Credentials,
+    limits: &Limits,
     host: &str,
     address: SocketAddr,
 ) -> Result<quinn::Connection, Failure> {
     let lost = |description: &str| Failure::Lost(description.to_owned());
-    let endpoint = network
-        .endpoint_for(address)
+    let endpoint = dialing[usize::from(address.is_ipv6())]
+        .as_ref()
         .ok_or_else(|| lost("this host does not support the address family"))?;
-    let (client, server_name) = network.credentials.client_for(host);
+    let (client, server_name) = credentials.client_for(host);
     let mut config = ClientConfig::new(client);
-    config.transport_config(transport_config(&network.limits));
+    config.transport_config(transport_config(limits));
     let connecting = endpoint
         .connect_with(config, address, server_name)
         .map_err(|e| lost(&e.to_string()))?;
-    let connection = timeout(network.limits.dial_timeout, connecting).await;
+    let connection = timeout(limits.dial_timeout, connecting).await;
     Ok(connection.map_err(|_| no_response())??)
 }
 
@@ -134,11 +137,12 @@ pub(super) async fn dial(
     address: SocketAddr,
 ) -> Result<Arc<Link>, Failure> {
     let challenge = network.challenge();
-    let connection = connect(network, host, address).await?;
+    let (credentials, limits) = (&network.credentials, &network.limits);
+    let connection = connect(&network.dialing, credentials, limits, host, address).await?;
     let result = async {
         let own = network.hello(Some(peer));
         let hello = hello::exchange(&connection, Role::Dialer, &own, &network.identity);
-        let hello = timeout(network.limits.hello_timeout, hello).await;
+        let hello = timeout(limits.hello_timeout, hello).await;
         let hello = hello
             .map_err(|_| Failure::refused(Reason::HelloTimeout, "no hello received in time"))??;
         let peer = network.check_hello(&hello, challenge, Some(peer))?;
@@ -163,13 +167,6 @@ pub(super) fn close(connection: &quinn::Connection, failure: &Failure) {
 /// Resolves a peer URL to its host and addresses. If DNS fails, falls back to the last known
 /// addresses, which is safe because the peer must still authenticate.
 pub(super) async fn resolve<'a>(
-    network: &Network,
-    url: &'a str,
-) -> Result<(&'a str, Vec<SocketAddr>), PeerError> {
-    resolve_with(&network.names, &network.limits, url).await
-}
-
-pub(super) async fn resolve_with<'a>(
     names: &DnsCache,
     limits: &Limits,
     url: &'a str,
@@ -240,7 +237,7 @@ mod tests {
     #[tokio::test]
     async fn a_zone_selects_the_interface_and_is_not_part_of_the_certificates_host() {
         let url = "https://[fe80::1%25lo]:2380";
-        let found = resolve_with(&DnsCache::default(), &Limits::default(), url).await;
+        let found = resolve(&DnsCache::default(), &Limits::default(), url).await;
         let address = "[fe80::1%1]:2380".parse().expect("an address");
         assert_eq!(found, Ok(("fe80::1", vec![address])));
     }

@@ -61,7 +61,8 @@ pub(super) fn transport_config(limits: &Limits) -> Arc<TransportConfig> {
         .initial_rtt(Duration::from_millis(INITIAL_ROUND_TRIP_MILLIS))
         .datagram_receive_buffer_size(None)
         .congestion_controller_factory(Arc::new(congestion::Factory))
-        .enable_segmentation_offload(limits.segmentation_offload);
+        // GSO doubles bulk throughput, though some drivers and packet filters drop such datagrams.
+        .enable_segmentation_offload(true);
     Arc::new(config)
 }
 
@@ -168,22 +169,17 @@ fn admit(network: &Network, incoming: Incoming) -> Option<Admitted> {
 }
 
 async fn serve(network: Arc<Network>, admitted: Admitted) {
-    let Admitted {
-        incoming,
-        evicted,
-        permit,
-    } = admitted;
-    let about = RemoteName::Address(incoming.remote_address().ip().to_canonical());
+    let about = RemoteName::Address(admitted.incoming.remote_address().ip().to_canonical());
     let accepting = async {
-        let _permit = match permit {
+        let _permit = match admitted.permit {
             Some(permit) => Some(permit),
             None => Arc::clone(&network.handshakes).acquire_owned().await.ok(),
         };
-        accept(&network, incoming).await
+        accept(&network, admitted.incoming).await
     };
     let result = tokio::select! {
         result = accepting => result,
-        _ = evicted => return,
+        _ = admitted.evicted => return,
     };
     match result {
         Ok(Some((link, promotion))) if network.may_be_member(&link) => {

@@ -21,16 +21,15 @@ use crate::identity::Identity;
 /// The newest version of the peer protocol, which covers the streams and the hello.
 const PROTOCOL: u8 = 6;
 
-/// The first version whose members can decode a reminder.
-const PROTOCOL_REMINDERS: u8 = 2;
-
-const PROTOCOL_HASHES: u8 = 3;
-
-const PROTOCOL_TIMES: u8 = 4;
-
-const PROTOCOL_PRIORITIES: u8 = 5;
-
-const PROTOCOL_QUERIES: u8 = 6;
+/// What later versions of the protocol have added, each with the first version that has it.
+#[derive(Clone, Copy)]
+pub(super) enum Feature {
+    Reminders = 2,
+    Hashes = 3,
+    Times = 4,
+    Priorities = 5,
+    Queries = 6,
+}
 
 /// The size limit for a hello. A legitimate peer's name, URLs and token are far smaller.
 const HELLO_BYTES_MAX: usize = 64 << 10;
@@ -85,26 +84,6 @@ impl Hello {
         matches!(&self.extension, Some(extension) if extension.is_joining)
     }
 
-    pub(super) const fn supports_reminders(&self) -> bool {
-        self.protocol.highest >= PROTOCOL_REMINDERS
-    }
-
-    pub(super) const fn supports_hashes(&self) -> bool {
-        self.protocol.highest >= PROTOCOL_HASHES
-    }
-
-    pub(super) const fn supports_times(&self) -> bool {
-        self.protocol.highest >= PROTOCOL_TIMES
-    }
-
-    pub(super) const fn supports_priorities(&self) -> bool {
-        self.protocol.highest >= PROTOCOL_PRIORITIES
-    }
-
-    pub(super) const fn supports_queries(&self) -> bool {
-        self.protocol.highest >= PROTOCOL_QUERIES
-    }
-
     fn encode(&self) -> postcard::Result<Vec<u8>> {
         match &self.extension {
             Some(extension) => postcard::to_allocvec(&(self, extension)),
@@ -129,14 +108,6 @@ impl Versions {
         highest: ClusterFormat::MAX.0,
     };
 
-    #[cfg(test)]
-    const fn only(version: u8) -> Self {
-        Self {
-            lowest: version,
-            highest: version,
-        }
-    }
-
     pub(super) fn check(self, description: &str, own: Self) -> Result<(), Failure> {
         if self.lowest <= own.highest && own.lowest <= self.highest {
             return Ok(());
@@ -157,25 +128,10 @@ impl Versions {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
 pub(super) enum Role {
-    Dialer,
-    Acceptor,
-}
-
-impl Role {
-    const fn byte(self) -> u8 {
-        match self {
-            Self::Dialer => b'd',
-            Self::Acceptor => b'a',
-        }
-    }
-
-    pub(super) const fn other(self) -> Self {
-        match self {
-            Self::Dialer => Self::Acceptor,
-            Self::Acceptor => Self::Dialer,
-        }
-    }
+    Dialer = b'd',
+    Acceptor = b'a',
 }
 
 /// Exchanges hellos, the dialer's first. Verifies the peer's signature, but not its membership.
@@ -190,11 +146,11 @@ pub(super) async fn exchange(
         Role::Dialer => {
             let (mut send, mut receive) = connection.open_bi().await?;
             write(&mut send, &own).await?;
-            read(connection, role.other(), &mut receive).await
+            read(connection, Role::Acceptor, &mut receive).await
         }
         Role::Acceptor => {
             let (mut send, mut receive) = connection.accept_bi().await?;
-            let peer = read(connection, role.other(), &mut receive).await?;
+            let peer = read(connection, Role::Dialer, &mut receive).await?;
             write(&mut send, &own).await?;
             Ok(peer)
         }
@@ -224,7 +180,7 @@ fn signed_bytes(connection: &Connection, role: Role, hello: &[u8]) -> Result<Vec
     connection
         .export_keying_material(&mut exporter, EXPORTER_LABEL, &[])
         .map_err(|_| Failure::Lost("cannot export TLS keying material".to_owned()))?;
-    Ok([DOMAIN, &[role.byte()], &exporter, hello].concat())
+    Ok([DOMAIN, &[role as u8], &exporter, hello].concat())
 }
 
 async fn write(stream: &mut SendStream, bytes: &[u8]) -> Result<(), Failure> {
@@ -318,7 +274,8 @@ mod tests {
         assert_eq!(reason(&[PROTOCOL + 1, PROTOCOL + 2]), Some(Reason::Version));
         assert_eq!(reason(&[PROTOCOL, PROTOCOL + 2]), Some(Reason::Malformed));
         let mut other = hello();
-        other.formats = Versions::only(ClusterFormat::MAX.0 + 1);
+        other.formats.highest += 1;
+        other.formats.lowest = other.formats.highest;
         let bytes = postcard::to_allocvec(&other).expect("the value encodes");
         assert_eq!(reason(&bytes), Some(Reason::Version));
         assert_eq!(reason(&[]), Some(Reason::Malformed));

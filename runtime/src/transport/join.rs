@@ -39,7 +39,7 @@ pub(crate) enum JoinReply {
 }
 
 pub(super) async fn request(network: &Network, url: &str) -> JoinReply {
-    let (host, addresses) = match resolve(network, url).await {
+    let (host, addresses) = match resolve(&network.names, &network.limits, url).await {
         Ok(found) => found,
         Err(error) => return JoinReply::Unavailable(error.message),
     };
@@ -63,7 +63,8 @@ async fn request_at(
     if !own.is_joining() {
         return Err(Failure::Lost("already joined".to_owned()));
     }
-    let connection = connect(network, host, address).await?;
+    let (credentials, limits) = (&network.credentials, &network.limits);
+    let connection = connect(&network.dialing, credentials, limits, host, address).await?;
     let hello = hello::exchange(&connection, Role::Dialer, &own, &network.identity).await?;
     if hello.extension.is_none() {
         let message = "the member runs an older version; upgrade it first";

@@ -32,7 +32,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::hello::Hello;
+use super::hello::{Feature, Hello};
 use super::network::Network;
 use super::peer::Peer;
 use super::query::{self, QUERY_TIMEOUT};
@@ -87,25 +87,19 @@ const STALLED_BYTES: u64 = 3 * STREAM_BYTES as u64 + QUERIES_MAX as u64 * QUERY_
 const _: () = assert!(STALLED_BYTES < SEND_BYTES && STALLED_BYTES < RECEIVE_BYTES as u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
 pub(super) enum Kind {
-    Hello,
-    Priority,
-    Raft,
-    Forward,
-    Query,
-    Snapshot,
+    Hello = b'h',
+    Priority = b'p',
+    Raft = b'r',
+    Forward = b'f',
+    Query = b'q',
+    Snapshot = b's',
 }
 
 impl Kind {
     pub(super) const fn byte(self) -> u8 {
-        match self {
-            Self::Hello => b'h',
-            Self::Priority => b'p',
-            Self::Raft => b'r',
-            Self::Forward => b'f',
-            Self::Query => b'q',
-            Self::Snapshot => b's',
-        }
+        self as u8
     }
 
     fn of(byte: u8) -> Option<Self> {
@@ -130,9 +124,9 @@ pub(super) enum Control {
     },
     /// Lets a member that missed the activation of format 2 verify vouchers.
     Secret(ClusterSecret),
-    /// Only for peers that [support it](Link::supports_hashes).
+    /// Only for peers that support [`Feature::Hashes`].
     Hashes(hash_check::Message),
-    /// Only for peers that [support it](Link::supports_times).
+    /// Only for peers that support [`Feature::Times`].
     Times(Timeline),
 }
 
@@ -157,12 +151,7 @@ pub(super) struct Link {
     pub(super) cluster: OnceLock<u128>,
     pub(super) format_max: ClusterFormat,
     is_extended: bool,
-    supports_reminders: bool,
-    supports_priorities: bool,
-    /// Whether the peer can decode [`Control::Hashes`]. An older one would close the connection.
-    pub(super) supports_hashes: bool,
-    pub(super) supports_times: bool,
-    pub(super) supports_queries: bool,
+    protocol_max: u8,
     pub(super) queries: Semaphore,
     priority: Channel,
     raft: Channel,
@@ -206,11 +195,7 @@ impl Link {
             cluster: hello.cluster.map(OnceLock::from).unwrap_or_default(),
             format_max: ClusterFormat(hello.formats.highest),
             is_extended: hello.extension.is_some(),
-            supports_reminders: hello.supports_reminders(),
-            supports_priorities: hello.supports_priorities(),
-            supports_hashes: hello.supports_hashes(),
-            supports_times: hello.supports_times(),
-            supports_queries: hello.supports_queries(),
+            protocol_max: hello.protocol.highest,
             queries: Semaphore::new(QUERIES_MAX as usize),
             priority: channel(),
             raft: channel(),
@@ -224,6 +209,11 @@ impl Link {
         (id.disk == self.disk && id.key == self.key).then_some(id.node)
     }
 
+    /// Whether the peer can decode this feature's frames. An older one would close the connection.
+    pub(super) const fn supports(&self, feature: Feature) -> bool {
+        self.protocol_max >= feature as u8
+    }
+
     fn channel(&self, kind: Kind) -> &Channel {
         if kind == Kind::Priority && self.is_extended {
             &self.priority
@@ -233,12 +223,12 @@ impl Link {
     }
 
     pub(super) fn send(&self, message: PeerMessage) {
-        // An older peer would close the connection on a message that it cannot decode.
         if let PeerMessage::Raft(message) = &message
             && let MessageBody::Membership(body) = &message.body
-            && ((matches!(body, MembershipMessage::Reminder(_)) && !self.supports_reminders)
+            && ((matches!(body, MembershipMessage::Reminder(_))
+                && !self.supports(Feature::Reminders))
                 || (matches!(body, MembershipMessage::Priority { .. })
-                    && !self.supports_priorities))
+                    && !self.supports(Feature::Priorities)))
         {
             return;
         }
@@ -322,12 +312,17 @@ impl Link {
             error = self.connection.closed() => error.into(),
             failure = self.sample_round_trips() => failure,
         };
-        if let Failure::Refused(refusal) = &failure {
+        self.report_failure(&failure);
+        self.network.unregister(&self, &failure);
+    }
+
+    /// Counts and logs a refusal by either side. If it is this member's, closes the connection.
+    pub(super) fn report_failure(&self, failure: &Failure) {
+        if let Failure::Refused(refusal) = failure {
             refusal.close(&self.connection);
         }
         let about = RemoteName::Peer(self.peer.name.clone());
-        self.network.refusals.record(about, &failure);
-        self.network.unregister(&self, &failure);
+        self.network.refusals.record(about, failure);
     }
 
     /// Samples the round-trip time. Never returns.
@@ -378,7 +373,7 @@ impl Link {
                 }
                 Item::Control(control) => codec::encode_frame(TAG_CONTROL, control),
             };
-            counts.sent_bytes.inc_by(as_u64(frame.len()));
+            counts.sent_bytes.inc_by(frame.len() as u64);
             if frame.len() <= SMALL_BYTES {
                 small.extend_from_slice(&frame);
                 continue;
@@ -409,7 +404,7 @@ impl Link {
                 );
                 let permit = acquire(&permits, bytes, FORWARD_WINDOW_BYTES).await?;
                 self.peer.counts.sent.inc();
-                self.peer.counts.sent_bytes.inc_by(as_u64(frame.len()));
+                self.peer.counts.sent_bytes.inc_by(frame.len() as u64);
                 tasks.spawn(forward(self.connection.clone(), frame, permit));
                 // Reap finished tasks. Their results do not matter, because a forwarded message may
                 // be lost.
@@ -508,7 +503,7 @@ impl Link {
 
     /// Delivers one frame. Waiting for the peer's receive budget applies backpressure.
     async fn handle_frame(&self, frame: &[u8]) -> Result<(), Failure> {
-        self.peer.counts.received_bytes.inc_by(as_u64(frame.len()));
+        self.peer.counts.received_bytes.inc_by(frame.len() as u64);
         match codec::frame_tag(frame) {
             // Drop a non-member's large message undecoded: decoding can multiply its size.
             Some(tag)
@@ -550,7 +545,6 @@ impl Link {
                     confirmation,
                     permit,
                 });
-                Ok(())
             }
             Control::Hashes(message) => {
                 if let Some(from) = self.network.member(self) {
@@ -561,7 +555,6 @@ impl Link {
                         permit,
                     });
                 }
-                Ok(())
             }
             Control::Times(timeline) => {
                 let controls = Arc::clone(&self.peer.control_budget);
@@ -576,23 +569,22 @@ impl Link {
                         permit,
                     });
                 }
-                Ok(())
             }
             Control::Secret(secret) => {
                 if self.network.member(self).is_some() {
                     let mut roster = self.network.roster();
                     roster.state.on_secret(self.peer.handle, secret);
                 }
-                Ok(())
             }
             Control::Initialized { cluster } => {
                 if *self.cluster.get_or_init(|| cluster) != cluster {
                     return Err(Failure::malformed("the peer changed its cluster ID"));
                 }
                 self.network
-                    .check_cluster(&self.network.roster(), Some(cluster))
+                    .check_cluster(&self.network.roster(), Some(cluster))?;
             }
         }
+        Ok(())
     }
 
     /// Passes a message to the driver if the peer is a member, and otherwise drops and counts it.
@@ -637,7 +629,7 @@ impl Link {
         frame.resize(length, 0);
         stream.read_exact(&mut frame[HEADER_BYTES..]).await?;
         let message = codec::decode_peer_message(&frame).map_err(invalid_frame)?;
-        self.peer.counts.received_bytes.inc_by(as_u64(length));
+        self.peer.counts.received_bytes.inc_by(length as u64);
         self.deliver(message, permit);
         Ok(())
     }
@@ -701,10 +693,6 @@ async fn acquire(
 
 fn permits(bytes: usize, capacity: usize) -> u32 {
     u32::try_from(bytes.min(capacity)).unwrap_or(u32::MAX)
-}
-
-fn as_u64(bytes: usize) -> u64 {
-    u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
 async fn first_failure(tasks: &mut JoinSet<Result<(), Failure>>) -> Failure {

@@ -56,6 +56,7 @@ use crate::metrics::PeerMetrics;
 use crate::times::timeline::Timeline;
 use crate::util::runtime_thread::RuntimeThread;
 pub use diagnosis::{PeerError, PeerErrorKind};
+use hello::Feature;
 use isolation::Isolation;
 pub(crate) use join::JoinReply;
 use network::Network;
@@ -65,6 +66,7 @@ pub(crate) use query::QUERY_TIMEOUT;
 pub use query::{MemberQuery, MemberQueryError};
 use refusal::CODE_SHUTDOWN;
 pub use rendezvous::{PeerPhase, Rendezvous, RendezvousDialer, Transfer};
+pub(crate) use socket::listen;
 pub(crate) use starting::StartingPort;
 use tls::Credentials;
 
@@ -168,21 +170,6 @@ impl Transport {
     /// Starts listening and dialing peers. `runtime` serves the connections to members, and must
     /// have timers and I/O enabled. Blocks while it reads the TLS files.
     pub(crate) fn start(
-        port: Option<StartingPort>,
-        options: TransportOptions,
-        identity: Arc<Identity>,
-        receiver: Arc<dyn Receiver>,
-        metrics: Arc<PeerMetrics>,
-        runtime: Handle,
-    ) -> Result<Self, StartError> {
-        let sockets = match port {
-            Some(port) => port.into_sockets(),
-            None => socket::listen(&options.listen)?,
-        };
-        Self::start_on(sockets, options, identity, receiver, metrics, runtime)
-    }
-
-    fn start_on(
         sockets: Vec<UdpSocket>,
         options: TransportOptions,
         identity: Arc<Identity>,
@@ -235,22 +222,20 @@ impl Transport {
     }
 
     pub(crate) fn supports_hashes(&self, node: NodeId) -> bool {
-        self.network
-            .link_to(node)
-            .is_some_and(|it| it.supports_hashes)
+        self.link_with(node, Feature::Hashes).is_some()
     }
 
     /// Queues a message of the hash check, or drops it if the member is not connected or too old to
     /// support it.
     pub(crate) fn send_hashes(&self, to: NodeId, message: hash_check::Message) {
-        if let Some(link) = self.network.link_to(to).filter(|it| it.supports_hashes) {
+        if let Some(link) = self.link_with(to, Feature::Hashes) {
             link.control(link::Control::Hashes(message));
         }
     }
 
     /// Queues a timeline. Returns `false` if the member is not connected or too old to support it.
     pub(crate) fn send_times(&self, to: NodeId, timeline: Timeline) -> bool {
-        let Some(link) = self.network.link_to(to).filter(|it| it.supports_times) else {
+        let Some(link) = self.link_with(to, Feature::Times) else {
             return false;
         };
         link.control(link::Control::Times(timeline));
@@ -329,6 +314,10 @@ impl Transport {
             // The timeout matters only for unresponsive peers; the others see the close at once.
             let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
         }
+    }
+
+    fn link_with(&self, to: NodeId, feature: Feature) -> Option<Arc<link::Link>> {
+        self.network.link_to(to).filter(|it| it.supports(feature))
     }
 
     fn spawn_all(&self) {

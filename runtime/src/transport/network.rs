@@ -1,7 +1,6 @@
 //! State shared by the transport's tasks: the roster, and the peers' connections (*links*).
 
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -21,7 +20,7 @@ use super::isolation::Isolation;
 use super::link::{Control, Link};
 use super::options::{Limits, TransportOptions};
 use super::peer::{Peer, Slots};
-use super::refusal::{CODE_DUPLICATE, Failure, Reason, Refusal, RefusalLog, RemoteName};
+use super::refusal::{CODE_DUPLICATE, Failure, Reason, RefusalLog};
 use super::roster::Roster;
 use super::tls::Credentials;
 use super::unproved::Unauthenticated;
@@ -335,10 +334,6 @@ impl Network {
         self.metrics.dropped.get_or_create(&label).inc();
     }
 
-    pub(super) fn endpoint_for(&self, address: SocketAddr) -> Option<&Endpoint> {
-        self.dialing[usize::from(address.is_ipv6())].as_ref()
-    }
-
     /// Whether `new` replaces `old`, a connection to the same peer. If both members dialed at once,
     /// they must make the same choice, so the one dialed from the lower disk ID stays. Otherwise
     /// the newer one stays, because the peer has restarted, has another disk or gave up the old
@@ -366,18 +361,6 @@ impl Network {
 
     pub(super) fn roster(&self) -> MutexGuard<'_, Roster> {
         lock(&self.roster)
-    }
-}
-
-impl Link {
-    pub(super) fn refuse(&self, failure: &Failure) {
-        let refusal: &Refusal = match failure {
-            Failure::Refused(refusal) => refusal,
-            Failure::RefusedByPeer(_) | Failure::Duplicate | Failure::Lost(_) => return,
-        };
-        refusal.close(&self.connection);
-        let about = RemoteName::Peer(self.peer.name.clone());
-        self.network.refusals.record(about, failure);
     }
 }
 

@@ -67,7 +67,6 @@ impl TransportOptions {
         tls: PeerTls,
         token: String,
         me: MemberIdentity,
-        peers: BTreeMap<String, Vec<String>>,
     ) -> Self {
         Self {
             listen,
@@ -75,7 +74,7 @@ impl TransportOptions {
             tls_options: PeerTlsOptions::default(),
             token,
             me,
-            peers,
+            peers: BTreeMap::new(),
             format_max: ClusterFormat::MAX,
             limits: Limits::default(),
         }
@@ -104,9 +103,6 @@ pub(crate) struct Limits {
     pub(crate) keep_alive: Duration,
     pub(crate) idle_max: Duration,
     pub(crate) files_poll: Duration,
-    /// Whether to use UDP segmentation offload (GSO). It doubles bulk throughput, but some drivers
-    /// and packet filters drop such datagrams.
-    pub(crate) segmentation_offload: bool,
 }
 
 impl Default for Limits {
@@ -123,7 +119,6 @@ impl Default for Limits {
             keep_alive: Duration::from_secs(1),
             idle_max: Duration::from_secs(5),
             files_poll: Duration::from_secs(1),
-            segmentation_offload: true,
         }
     }
 }

@@ -7,6 +7,7 @@ use quinn::{ReadToEndError, RecvStream, SendStream};
 use tokio::sync::oneshot;
 
 use super::Arrival;
+use super::hello::Feature;
 use super::link::{Kind, Link, PRIORITY_QUERY, QUERY_BYTES_MAX};
 
 /// Both sides give up after this long, so that a stuck member cannot use up a connection's streams.
@@ -44,8 +45,7 @@ pub enum MemberQueryError {
 }
 
 pub(super) async fn send(link: &Link, request: &[u8]) -> Result<Vec<u8>, MemberQueryError> {
-    // An older peer would close the connection on a stream of an unknown type.
-    if !link.supports_queries {
+    if !link.supports(Feature::Queries) {
         return Err(MemberQueryError::TooOld);
     }
     let _permit = (link.queries.try_acquire()).or(Err(MemberQueryError::Unavailable))?;

@@ -1,7 +1,7 @@
 //! A bounded send queue that is drained in batches.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 use tokio::sync::Notify;
 
@@ -38,7 +38,7 @@ impl<T> Queue<T> {
     /// Adds an item of approximately `bytes`, or returns `false` if the queue is full. An empty
     /// queue accepts any item, because one above the byte limit could otherwise never be sent.
     pub(super) fn push(&self, item: T, bytes: usize) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let is_full = state.items.len() >= self.items_max
             || (!state.items.is_empty() && state.bytes.saturating_add(bytes) > self.bytes_max);
         if is_full {
@@ -66,7 +66,7 @@ impl<T> Queue<T> {
     }
 
     fn take_now(&self, bytes: usize) -> Vec<T> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let mut taken = 0;
         let mut count = 0;
         for (_, weight) in &state.items {
@@ -79,10 +79,6 @@ impl<T> Queue<T> {
         // An item above the byte limit was counted in full, so this is exact for it too.
         state.bytes = state.bytes.saturating_sub(taken);
         state.items.drain(..count).map(|(item, _)| item).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        lock(&self.state)
     }
 }
 
@@ -105,7 +101,7 @@ mod tests {
         assert!(!queue.push('h', 1));
         assert_eq!(queue.take_now(99), ['e', 'g']);
         assert!(queue.take_now(99).is_empty());
-        assert_eq!(queue.lock().bytes, 0);
+        assert_eq!(lock(&queue.state).bytes, 0);
     }
 
     #[tokio::test]

@@ -79,9 +79,7 @@ impl Reason {
     }
 
     fn code(self) -> VarInt {
-        let position = Self::ALL.iter().position(|reason| *reason == self);
-        let position = position.and_then(|position| u32::try_from(position).ok());
-        VarInt::from_u32(CODE_REFUSED + position.unwrap_or_default())
+        VarInt::from_u32(CODE_REFUSED + self as u32)
     }
 
     fn of_code(code: VarInt) -> Option<Self> {
@@ -107,6 +105,7 @@ impl Reason {
     }
 
     /// Describes a TLS failure. `owner` names the owner of the certificate, such as "the peer's".
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other has a known cause")]
     fn tls_message(self, owner: &str, description: &str) -> String {
         let message = match self {
             Self::NoCertificate => {
@@ -124,15 +123,7 @@ impl Reason {
                 format!("{owner} certificate has a common name that is not allowed")
             }
             Self::Alpn => "the other side speaks another protocol (ALPN)".to_owned(),
-            Self::HelloTimeout
-            | Self::Malformed
-            | Self::Version
-            | Self::Signature
-            | Self::Token
-            | Self::Cluster
-            | Self::Identity
-            | Self::Removed
-            | Self::Tls => format!("{owner} TLS handshake failed"),
+            _ => format!("{owner} TLS handshake failed"),
         };
         if description.is_empty() {
             message

@@ -14,9 +14,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quinn::{
-    ClientConfig, Connection, Endpoint, EndpointConfig, Incoming, RecvStream, TokioRuntime, VarInt,
-};
+use quinn::{Connection, Endpoint, EndpointConfig, Incoming, RecvStream, TokioRuntime, VarInt};
 use quorate_core::MemberIdentity;
 use quorate_util::DnsCache;
 use tokio::runtime::Handle;
@@ -287,7 +285,7 @@ impl Shared {
     }
 
     async fn dial(&self, url: &str) -> Result<(Connection, PeerPhase), PeerError> {
-        let (host, addresses) = dial::resolve_with(&self.names, &self.limits, url).await?;
+        let (host, addresses) = dial::resolve(&self.names, &self.limits, url).await?;
         let mut errors = Vec::new();
         for address in addresses {
             match self.dial_address(host, address).await {
@@ -304,16 +302,14 @@ impl Shared {
         host: &str,
         address: SocketAddr,
     ) -> Result<(Connection, PeerPhase), Failure> {
-        let endpoint = self.dialing[usize::from(address.is_ipv6())].as_ref();
-        let endpoint = endpoint
-            .ok_or_else(|| Failure::Lost("this host does not support the address family".into()))?;
-        let (client, server_name) = self.credentials.client_for(host);
-        let mut config = ClientConfig::new(client);
-        config.transport_config(endpoint::transport_config(&self.limits));
-        let connecting = endpoint.connect_with(config, address, server_name);
-        let connecting = connecting.map_err(|error| Failure::Lost(error.to_string()))?;
-        let connection = timeout(self.limits.dial_timeout, connecting).await;
-        let connection = connection.map_err(|_| no_response())??;
+        let connection = dial::connect(
+            &self.dialing,
+            &self.credentials,
+            &self.limits,
+            host,
+            address,
+        )
+        .await?;
         let own = self.hello();
         let hello = hello::exchange(&connection, Role::Dialer, &own, &self.identity);
         let hello = timeout(self.limits.hello_timeout, hello).await;

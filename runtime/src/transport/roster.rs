@@ -85,7 +85,7 @@ impl Network {
                 link.control(Control::Initialized { cluster: hash });
                 match self.check_cluster(&roster, link.cluster.get().copied()) {
                     Ok(()) => self.announce(link),
-                    Err(failure) => link.refuse(&failure),
+                    Err(failure) => link.report_failure(&failure),
                 }
             }
         }

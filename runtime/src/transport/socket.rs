@@ -31,7 +31,7 @@ pub(super) fn open(address: SocketAddr, only_v6: bool) -> io::Result<UdpSocket> 
 ///
 /// `localhost` resolves to both families, so an unavailable loopback address is skipped as long as
 /// another address works.
-pub(super) fn listen(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, StartError> {
+pub(crate) fn listen(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, StartError> {
     let mut sockets = Vec::new();
     let mut skipped = None;
     for &address in addresses {

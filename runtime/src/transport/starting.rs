@@ -53,7 +53,7 @@ impl StartingPort {
     }
 
     /// Stops refusing, and returns the sockets for the transport.
-    pub(super) fn into_sockets(mut self) -> Vec<UdpSocket> {
+    pub(crate) fn into_sockets(mut self) -> Vec<UdpSocket> {
         mem::take(&mut self.sockets)
     }
 }

@@ -1,13 +1,11 @@
 //! Message delivery, reconnection and backpressure.
 
-use std::sync::Arc;
-
 use quorate_core::raft::{Entry, MessageBody, Payload};
 use quorate_core::{ClusterTime, Confirmation, Index, LogId, Term};
-use tokio::time::timeout;
 
 use super::*;
 use crate::transport::dial::dial;
+use crate::transport::listen;
 use crate::transport::refusal::Failure;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -203,8 +201,8 @@ async fn members_that_dial_at_once_end_with_one_connection() {
 async fn a_peer_that_does_not_read_delays_no_other() {
     let (mut a, mut b) = pair_dialed_by_b(1, 2);
     let mut c = Member::new("c");
-    a.add_undialed_peer(&c.me());
-    c.add_peers(&[&a.me()]);
+    a.add_undialed_peer("c");
+    c.add_peer(a.me());
     for member in [&mut a, &mut b, &mut c] {
         member.limits().receive_budget_bytes = 1 << 10;
         member.limits().queue_messages = 200;
@@ -273,9 +271,7 @@ async fn unread_forwarded_messages_block_no_other_traffic() {
     until(|| b.dropped("received", "full") > 0).await;
     a.send(to_b, 4711);
     let found = async { while b.next_message().await != (to_a, 4711) {} };
-    timeout(TIMEOUT, found)
-        .await
-        .expect("the message arrives in time");
+    in_time(found).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -315,11 +311,8 @@ async fn next_confirmation(member: &mut Member) -> (String, DiskId, Confirmation
                 from,
                 disk,
                 confirmation,
-                permit,
-            } => {
-                drop(permit);
-                Some((from, disk, confirmation))
-            }
+                ..
+            } => Some((from, disk, confirmation)),
             _ => None,
         })
         .await
@@ -332,7 +325,7 @@ async fn a_wiped_member_may_query_but_sends_no_raft_messages() {
     check_connected(&mut a, &mut b, &record).await;
     b.stop().await;
     let mut wiped = Member::new("b");
-    wiped.add_peers(&[&a.me()]);
+    wiped.add_peer(a.me());
     wiped.start();
     let request = Confirmation {
         hash: 5,
@@ -365,12 +358,10 @@ async fn a_wiped_member_may_query_but_sends_no_raft_messages() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_outside_the_bootstrap_record_is_disconnected() {
-    let mut a = Member::new("a");
-    let mut other = Member::new("b");
-    let mut b = Member::new("b");
-    a.add_peers(&[&b.me()]);
-    other.add_peers(&[&a.me()]);
-    b.add_peers(&[&a.me()]);
+    let [mut a, mut other, mut b] = ["a", "b", "b"].map(Member::new);
+    a.add_peer(b.me());
+    other.add_peer(a.me());
+    b.add_peer(a.me());
     let record = record(&[&a, &b]);
     a.start();
     other.start();
@@ -384,12 +375,10 @@ async fn a_disk_outside_the_bootstrap_record_is_disconnected() {
 /// A connection from an unknown peer with a member's name must not stop that member being dialed.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_initial_member_is_dialed_while_an_unknown_peer_claims_its_name() {
-    let mut a = Member::new("a");
-    let mut unknown_peer = Member::new("b");
-    let mut b = Member::new("b");
-    a.add_peers(&[&b.me()]);
-    unknown_peer.add_peers(&[&a.me()]);
-    b.add_undialed_peer(&a.me());
+    let [mut a, mut unknown_peer, mut b] = ["a", "b", "b"].map(Member::new);
+    a.add_peer(b.me());
+    unknown_peer.add_peer(a.me());
+    b.add_undialed_peer("a");
     let record = record(&[&a, &b]);
     a.start_initialized(&record);
     unknown_peer.start();
@@ -402,13 +391,13 @@ async fn an_initial_member_is_dialed_while_an_unknown_peer_claims_its_name() {
 async fn hosts_are_names_or_addresses_of_either_family() {
     let mut b = Member::new("b");
     let mut a = Member::new("a");
-    b.add_undialed_peer(&a.me());
+    b.add_undialed_peer("a");
     // This machine may lack the IPv6 address.
     b.options.listen = vec![
         "127.0.0.1:0".parse().expect("an address"),
         "[::1]:0".parse().expect("an address"),
     ];
-    b.transport = Some(b.listen().expect("the member starts"));
+    b.start_on(listen(&b.options.listen).expect("the addresses are free"));
     let addresses = b.transport().local_addresses();
     assert!(addresses.iter().any(|address| address.is_ipv4()));
     for address in addresses {
@@ -426,10 +415,9 @@ async fn hosts_are_names_or_addresses_of_either_family() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_in_use_is_named() {
-    let mut a = Member::new("a");
+    let a = Member::new("a");
     let address = a.address();
-    a.options.listen = vec![address];
-    let error = a.listen().map(drop).expect_err("it is in use").to_string();
+    let error = listen(&[address]).expect_err("it is in use").to_string();
     assert!(error.contains(&address.to_string()), "{error}");
 }
 

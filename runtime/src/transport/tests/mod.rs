@@ -24,7 +24,6 @@ use tokio::time::{sleep, timeout};
 use super::options::Limits;
 use super::peer::Peer;
 use super::{Arrival, Lane, PeerTls, Receiver, Transport, TransportOptions};
-use crate::StartError;
 use crate::identity::Identity;
 use crate::metrics::{DropLabel, PeerLabel, PeerMetrics, RefusalLabel};
 
@@ -59,13 +58,8 @@ impl Member {
         let url = format!("http://{}", socket.local_addr().expect("bound"));
         let me = initial_member(name, &identity, url);
         let (arrival_sender, arrivals) = unbounded_channel();
-        let mut options = TransportOptions::new(
-            Vec::new(),
-            PeerTls::SelfMade,
-            TOKEN.to_owned(),
-            me,
-            Default::default(),
-        );
+        let mut options =
+            TransportOptions::new(Vec::new(), PeerTls::SelfMade, TOKEN.to_owned(), me);
         options.limits.dial_pause_max = Duration::from_millis(100);
         Self {
             socket,
@@ -95,23 +89,23 @@ impl Member {
         self.options.me.clone()
     }
 
-    fn add_peers(&mut self, peers: &[&MemberIdentity]) {
-        for peer in peers {
-            let (name, urls) = (peer.name.clone(), peer.peer_urls.clone());
-            self.options.peers.insert(name, urls);
-        }
+    fn add_peer(&mut self, peer: MemberIdentity) {
+        self.options.peers.insert(peer.name, peer.peer_urls);
     }
 
     /// Adds a peer without an address, so that it is accepted but never dialed.
-    fn add_undialed_peer(&mut self, peer: &MemberIdentity) {
-        let name = peer.name.clone();
-        self.options.peers.insert(name, Vec::new());
+    fn add_undialed_peer(&mut self, name: &str) {
+        self.options.peers.insert(name.to_owned(), Vec::new());
     }
 
     fn start(&mut self) {
         let socket = self.socket.try_clone().expect("a second handle");
-        let started = Transport::start_on(
-            vec![socket],
+        self.start_on(vec![socket]);
+    }
+
+    fn start_on(&mut self, sockets: Vec<UdpSocket>) {
+        let started = Transport::start(
+            sockets,
             self.options.clone(),
             Arc::clone(&self.identity),
             Arc::new(Inbox(self.arrival_sender.clone())),
@@ -124,18 +118,6 @@ impl Member {
     fn start_initialized(&mut self, record: &BootstrapRecord) {
         self.start();
         self.initialize(record);
-    }
-
-    /// Starts a transport that binds the addresses in the options.
-    fn listen(&self) -> Result<Transport, StartError> {
-        Transport::start(
-            None,
-            self.options.clone(),
-            Arc::clone(&self.identity),
-            Arc::new(Inbox(self.arrival_sender.clone())),
-            Arc::clone(&self.metrics),
-            Handle::current(),
-        )
     }
 
     fn first_peer(&self) -> Arc<Peer> {
@@ -188,11 +170,8 @@ impl Member {
             Arrival::Message {
                 from,
                 message: PeerMessage::Raft(message),
-                permit,
-            } => {
-                drop(permit);
-                Some((from, message.term.0))
-            }
+                ..
+            } => Some((from, message.term.0)),
             _ => None,
         })
         .await
@@ -259,12 +238,16 @@ impl Member {
 const TICK: Duration = Duration::from_millis(2);
 
 async fn until(mut condition: impl FnMut() -> bool) {
-    let waiting = timeout(TIMEOUT, async {
+    in_time(async {
         while !condition() {
             sleep(TICK).await;
         }
-    });
-    waiting.await.expect("the condition holds in time");
+    })
+    .await;
+}
+
+async fn in_time<T>(future: impl IntoFuture<Output = T>) -> T {
+    timeout(TIMEOUT, future).await.expect("it ends in time")
 }
 
 fn initial_member(name: &str, identity: &Identity, url: String) -> MemberIdentity {
@@ -313,11 +296,9 @@ fn introduce(members: &mut [Member]) {
     let initial_members: Vec<_> = members.iter().map(Member::me).collect();
     for member in members {
         let name = member.me().name;
-        let others: Vec<_> = initial_members
-            .iter()
-            .filter(|other| other.name != name)
-            .collect();
-        member.add_peers(&others);
+        for other in initial_members.iter().filter(|other| other.name != name) {
+            member.add_peer(other.clone());
+        }
     }
 }
 
@@ -343,17 +324,15 @@ async fn check_delivery(from: &Member, to: &mut Member, record: &BootstrapRecord
             }
         }
     };
-    timeout(TIMEOUT, delivery)
-        .await
-        .expect("the message arrives in time");
+    in_time(delivery).await;
 }
 
 /// Two members of which only B knows the other's address.
 fn pair_dialed_by_b(disk_a: u128, disk_b: u128) -> (Member, Member) {
     let mut a = Member::new("a").with_disk(disk_a);
     let mut b = Member::new("b").with_disk(disk_b);
-    a.add_undialed_peer(&b.me());
-    b.add_peers(&[&a.me()]);
+    a.add_undialed_peer("b");
+    b.add_peer(a.me());
     (a, b)
 }
 

@@ -45,9 +45,7 @@ impl RawClient {
         let mut config = ClientConfig::new(self.client.clone());
         config.transport_config(transport_config(&Limits::default()));
         let connecting = self.endpoint.connect_with(config, to.address(), "quorate");
-        timeout(TIMEOUT, connecting.expect("the connection attempt starts"))
-            .await
-            .expect("the attempt ends in time")
+        in_time(connecting.expect("the connection attempt starts")).await
     }
 
     async fn open(&self, to: &Member) -> Connection {
@@ -61,10 +59,14 @@ impl RawClient {
     async fn exchange_hello(&self, to: &Member) -> (Connection, Result<Hello, Failure>) {
         let connection = self.open(to).await;
         let hello = exchange(&connection, Role::Dialer, &self.hello, &self.identity);
-        let hello = timeout(TIMEOUT, hello)
-            .await
-            .expect("the attempt ends in time");
+        let hello = in_time(hello).await;
         (connection, hello)
+    }
+
+    async fn authenticate(&self, to: &Member) -> Connection {
+        let (connection, hello) = self.exchange_hello(to).await;
+        hello.expect("the connection is accepted");
+        connection
     }
 }
 
@@ -81,7 +83,7 @@ async fn connected_pair() -> ([Member; 2], BootstrapRecord) {
     let mut members = ["a", "c"].map(Member::new);
     introduce(&mut members);
     let [a, c] = &mut members;
-    a.add_undialed_peer(&Member::new("b").me());
+    a.add_undialed_peer("b");
     a.limits().hello_timeout = Duration::from_millis(300);
     let record = start_cluster([&mut *a, &mut *c]);
     check_connected(a, c, &record).await;
@@ -90,8 +92,7 @@ async fn connected_pair() -> ([Member; 2], BootstrapRecord) {
 
 /// Waits for the connection to close, and returns the reason as text.
 async fn close_message(connection: &Connection) -> String {
-    let closed = timeout(TIMEOUT, connection.closed());
-    closed.await.expect("it is closed").to_string()
+    in_time(connection.closed()).await.to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -220,8 +221,7 @@ async fn garbage_on_a_stream_ends_the_connection() {
         (b'f', &too_long),
     ];
     for (count, (kind, bytes)) in (1..).zip(cases) {
-        let (connection, hello) = raw_client.exchange_hello(&a).await;
-        hello.expect("the connection is accepted");
+        let connection = raw_client.authenticate(&a).await;
         let mut stream = connection.open_uni().await.expect("a stream opens");
         let _ = stream.write_all(&[&[kind], bytes].concat()).await;
         let message = close_message(&connection).await;
@@ -229,12 +229,10 @@ async fn garbage_on_a_stream_ends_the_connection() {
         assert!(!message.is_empty());
     }
     // A bidirectional stream must be a snapshot, and a second `r` stream is never allowed.
-    let (connection, hello) = raw_client.exchange_hello(&a).await;
-    hello.expect("the connection is accepted");
+    let connection = raw_client.authenticate(&a).await;
     send_and_wait_for_close(&connection, b"x").await;
     until(|| a.refused("malformed", "this") == 9).await;
-    let (connection, hello) = raw_client.exchange_hello(&a).await;
-    hello.expect("the connection is accepted");
+    let connection = raw_client.authenticate(&a).await;
     for _ in 0..2 {
         let mut stream = connection.open_uni().await.expect("a stream opens");
         stream
@@ -279,30 +277,19 @@ async fn both_sides_count_a_refusal() {
     b.start();
     a.wait_refused("token", "this").await;
     b.wait_refused("token", "peer").await;
-    let peer = "a".to_owned();
-    assert!(
-        b.metrics
-            .dials_failed
-            .get_or_create(&PeerLabel { peer })
-            .get()
-            > 0
-            || !b.is_connected("a")
-    );
+    let dials_failed = b.first_peer().counts.dials_failed.get();
+    assert!(dials_failed > 0 || !b.is_connected("a"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_url_that_leads_to_another_member_is_refused() {
     let mut a = Member::new("a");
     let mut b = Member::new("b");
-    let mut c = Member::new("c");
-    let mut wrong = c.me();
+    let mut wrong = Member::new("c").me();
     wrong.peer_urls = b.me().peer_urls;
-    a.add_peers(&[&b.me(), &wrong]);
-    b.add_undialed_peer(&a.me());
-    c.add_undialed_peer(&a.me());
-    let mut own = a.me();
-    own.name = "b".to_owned();
-    c.add_peers(&[&own]);
+    a.add_peer(b.me());
+    a.add_peer(wrong);
+    b.add_undialed_peer("a");
     a.start();
     b.start();
     a.wait_connected("b").await;
@@ -313,7 +300,7 @@ async fn a_url_that_leads_to_another_member_is_refused() {
     let mut itself = Member::new("d");
     let mut own = itself.me();
     own.name = "a".to_owned();
-    itself.add_peers(&[&own]);
+    itself.add_peer(own);
     itself.start();
     itself.wait_refused("identity", "this").await;
     assert!(a.is_connected("b"));
@@ -345,14 +332,13 @@ async fn garbage_datagrams_are_ignored() {
     // New connections are still accepted.
     let raw_client = RawClient::new(&a);
     until(|| a.transport().network.handshakes.available_permits() > 0).await;
-    let (_, hello) = raw_client.exchange_hello(&a).await;
-    hello.expect("the connection is accepted");
+    raw_client.authenticate(&a).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthenticated_connections_are_limited() {
     let mut a = Member::new("a");
-    a.add_undialed_peer(&Member::new("b").me());
+    a.add_undialed_peer("b");
     a.limits().handshakes = 4;
     a.start();
     let raw_client = RawClient::new(&a);
@@ -374,7 +360,7 @@ async fn unauthenticated_connections_are_limited() {
 #[tokio::test(flavor = "multi_thread")]
 async fn at_the_limit_a_new_address_evicts_a_connection_of_the_busiest_one() {
     let mut a = Member::new("a");
-    a.add_undialed_peer(&Member::new("b").me());
+    a.add_undialed_peer("b");
     a.limits().handshakes = 4;
     a.limits().hello_timeout = 2 * TIMEOUT;
     a.start();
@@ -384,10 +370,8 @@ async fn at_the_limit_a_new_address_evicts_a_connection_of_the_busiest_one() {
     }
     let mut newcomer = RawClient::new(&a);
     newcomer.endpoint = Endpoint::client(([127, 0, 0, 2], 0).into()).expect("a port");
-    let (_, hello) = newcomer.exchange_hello(&a).await;
-    hello.expect("the newcomer is accepted");
-    let oldest = timeout(TIMEOUT, held[0].closed()).await;
-    oldest.expect("the oldest connection is closed");
+    newcomer.authenticate(&a).await;
+    in_time(held[0].closed()).await;
     assert!(held[1..].iter().all(|it| it.close_reason().is_none()));
 }
 
@@ -437,9 +421,7 @@ async fn members_exchange_messages_while_the_handshake_thread_is_blocked() {
     let early = timeout(Duration::from_millis(100), &mut connecting).await;
     assert!(early.is_err(), "the handshake ran on another thread");
     drop(releases);
-    let connected = timeout(TIMEOUT, connecting)
-        .await
-        .expect("the attempt ends in time");
+    let connected = in_time(connecting).await;
     connected.expect("the handshake completes");
 }
 

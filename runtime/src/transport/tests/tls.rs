@@ -46,7 +46,6 @@ impl Ca {
 
 struct Files {
     scratch: Scratch,
-    client_cert_auth: bool,
     allowed_cn: Option<String>,
 }
 
@@ -54,7 +53,6 @@ impl Files {
     fn new(ca: &Ca, pair: &(String, String)) -> Self {
         let files = Self {
             scratch: Scratch::new(),
-            client_cert_auth: true,
             allowed_cn: None,
         };
         files.write("ca", &ca.0.pem());
@@ -80,7 +78,7 @@ impl Files {
             cert: self.path("cert"),
             key: self.path("key"),
             trusted_ca: Some(self.path("ca")),
-            client_cert_auth: self.client_cert_auth,
+            client_cert_auth: true,
             allowed_cn: self.allowed_cn.clone(),
         }
     }
@@ -240,7 +238,7 @@ async fn certificates_rotated_under_load_apply_only_to_new_connections() {
     // After the reload, new connections fail with the old CA and succeed with the new one.
     let old = Files::new(&ca, &ca.sign(|_| {}));
     let mut late = Member::new("b");
-    late.add_undialed_peer(&a.me());
+    late.add_undialed_peer("a");
     late.options.tls = old.tls();
     late.start();
     let network = &late.transport().network;
