@@ -49,7 +49,6 @@ use crate::transport::{StartingPort, Transport};
 use crate::util::clock::Clock;
 use crate::util::fair_semaphore::FairSemaphore;
 use crate::util::runtime_thread::RuntimeThread;
-use crate::workers::history::HistoryReader;
 use crate::workers::{self, Workers};
 
 /// How long to wait for the workers after the driver stops. A failing disk can block them forever.
@@ -316,7 +315,7 @@ fn run(
     let storage = quorate_storage::workers::Workers::new(files, store, &shared.storage, policies);
     let (log_inbox, checkpoint_inbox) =
         (Arc::clone(&workers.log), Arc::clone(&workers.checkpoints));
-    let reader = HistoryReader::new(Arc::clone(&workers.history), Arc::clone(shared));
+    let (history_inbox, history_shared) = (Arc::clone(&workers.history), Arc::clone(shared));
     let (times_layout, times_shared) = ((*data_dir).clone(), Arc::clone(shared));
     let (mut log, mut checkpoints) = (storage.log, storage.checkpoints);
     // After a graceful shutdown, the checkpoint thread gets these for the last repairs.
@@ -338,7 +337,10 @@ fn run(
                 _ => Ok(()),
             }
         }),
-        spawn("history", shared, move || reader.run()),
+        spawn("history", shared, move || {
+            workers::history::run(&history_inbox, &history_shared);
+            Ok(())
+        }),
         spawn("times", shared, move || {
             workers::times::run(&times_layout, &times_shared.times);
             Ok(())

@@ -1,6 +1,6 @@
 //! Runs core's [`HashCheck`]: sends its messages, logs its results and publishes its alarm.
 
-use quorate_core::hash_check::{Alarm, Comparison, HashCheck, Message, Output};
+use quorate_core::hash_check::{Alarm, Comparison, HashCheck, Output};
 use quorate_core::replica::Input;
 use quorate_core::{Instant, NodeId};
 use tokio::sync::oneshot;
@@ -40,11 +40,6 @@ impl Driver {
                 let _ = done.send(());
             }
         }
-    }
-
-    pub(super) fn on_hash_message(&mut self, now: Instant, from: NodeId, message: Message) {
-        let recent = &self.recent_hashes;
-        self.hashes.check.receive(now, from, message, recent);
     }
 
     pub(super) fn step_hash_check(&mut self, now: Instant) {

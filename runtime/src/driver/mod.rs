@@ -23,7 +23,8 @@ use quorate_core::protocol::PeerMessage;
 use quorate_core::replica::{Input, Output};
 use quorate_core::store::Auth;
 use quorate_core::{Duration, Index, Instant, LogId, NodeId, PeerFault, Replica, RequestError};
-use quorate_storage::shared::LogMail;
+use quorate_storage::backup_log::Cursor;
+use quorate_storage::shared::{CheckpointMail, LogMail};
 use quorate_storage::snapshot::SnapshotSource;
 use quorate_util::LogThrottle;
 use tokio::sync::{oneshot, watch};
@@ -88,7 +89,9 @@ pub(crate) struct Driver {
     recent_hashes: VecDeque<(Index, u128)>,
     hashes: hash_check::HashCheckState,
     times: times::TimesState,
-    backup_cursor: backup_log::Cursor,
+    backup_cursor: Cursor,
+    /// The end of the log at startup.
+    recovered: LogId,
     fault_log: LogThrottle,
     quota_log: LogThrottle,
     leader: Option<NodeId>,
@@ -125,7 +128,8 @@ impl Driver {
             fitness: fitness::Logged::default(),
             recent_hashes: VecDeque::new(),
             hashes: hash_check::HashCheckState::new(shared.id),
-            backup_cursor: backup_log::Cursor::new(&replica),
+            backup_cursor: Cursor::new(&replica),
+            recovered: replica.raft().last(),
             fault_log: LogThrottle::new(1, FAULT_LOG_INTERVAL),
             quota_log: LogThrottle::new(1, store::QUOTA_WARNING_INTERVAL),
             leader: None,
@@ -261,8 +265,6 @@ impl Driver {
                 self.handle_v3_mail(now, mail, failover);
                 return Ok(());
             }
-            Mail::Credit { watch, events } => Input::Credit { watch, events },
-            Mail::Progress { watch } => Input::Progress { watch },
             Mail::Unwatch { watch } => {
                 self.streams.remove(watch);
                 Input::Unwatch { watch }
@@ -386,7 +388,8 @@ impl Driver {
                 message,
                 permit,
             } => {
-                self.on_hash_message(now, from, message);
+                let recent = &self.recent_hashes;
+                self.hashes.check.receive(now, from, message, recent);
                 drop(permit);
             }
             Arrival::Times {
@@ -495,14 +498,14 @@ impl Driver {
                 self.report_row_bytes();
                 self.shared.storage.before_checkpoint(self.replica.store());
                 self.retain_applied(now);
-                self.workers.checkpoint(changes);
+                self.workers.send(CheckpointMail::Write(Box::new(changes)));
             }
             Output::PurgeLog { index, below } => {
                 self.workers.write(LogMail::Purge { index, below })
             }
-            Output::PurgeTables { index } => self.workers.purge(index),
-            Output::SendSnapshot { to } => self.workers.pin_snapshot(to),
-            Output::DropSnapshot { last } => self.workers.discard(last),
+            Output::PurgeTables { index } => self.workers.send(CheckpointMail::Purge(index)),
+            Output::SendSnapshot { to } => self.workers.send(CheckpointMail::PinSnapshot(to)),
+            Output::DropSnapshot { last } => self.workers.send(CheckpointMail::Discard(last)),
             Output::ReadHistory { slice } => {
                 let keys = self.replica.watches().watched_keys(slice);
                 self.workers.read((slice, keys.unwrap_or_default()));
@@ -551,8 +554,8 @@ impl Driver {
             }
             Output::WatchUpdate(notification) => self.streams.notify_v3(now, notification),
             Output::Impairment(impairment) => self.publish_impairment(impairment),
-            Output::Free(garbage) => self.workers.free(garbage),
-            Output::FreeViews(views) => self.workers.free_views(views),
+            Output::Free(garbage) => self.workers.send(CheckpointMail::Free(garbage)),
+            Output::FreeViews(views) => self.workers.send(CheckpointMail::FreeViews(views)),
             Output::Fault { peer, fault } => self.on_fault(peer, &fault),
             unknown => error!(?unknown, "quorate-core is newer than quorate-runtime"),
         }

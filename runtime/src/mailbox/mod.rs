@@ -95,13 +95,6 @@ pub(crate) enum Mail {
         failover: Failover,
     },
     V3(v3::V3Mail),
-    Credit {
-        watch: WatchId,
-        events: u32,
-    },
-    Progress {
-        watch: WatchId,
-    },
     Unwatch {
         watch: WatchId,
     },

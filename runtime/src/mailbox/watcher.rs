@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use quorate_core::replica::Input;
 use quorate_core::session::Credit;
 use quorate_core::store::{Event, Header};
 use quorate_core::{ClusterTime, EndReason, Policy, V2Index, WatchId};
@@ -118,8 +119,7 @@ impl Watcher {
     pub fn ask_progress(&mut self) {
         if !self.awaits_progress {
             self.awaits_progress = true;
-            // If the driver has stopped, the watch has ended anyway.
-            let _ = self.shared.inbox.send(Mail::Progress { watch: self.id });
+            self.send(Mail::Input(Input::Progress { watch: self.id }));
         }
     }
 
@@ -176,18 +176,19 @@ impl Watcher {
             return;
         };
         if let Some(events) = self.credit.consume(notice.event.credits(CREDIT_BYTES)) {
-            let mail = Mail::Credit {
-                watch: self.id,
-                events,
-            };
-            // If the driver has stopped, the credit does not matter.
-            let _ = self.shared.inbox.send(mail);
+            let watch = self.id;
+            self.send(Mail::Input(Input::Credit { watch, events }));
         }
+    }
+
+    fn send(&self, mail: Mail) {
+        // If the driver has stopped, the watch has ended anyway.
+        let _ = self.shared.inbox.send(mail);
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        let _ = self.shared.inbox.send(Mail::Unwatch { watch: self.id });
+        self.send(Mail::Unwatch { watch: self.id });
     }
 }

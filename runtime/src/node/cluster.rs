@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{Node, request_error};
+use super::Node;
 use crate::identity::seed;
 use crate::mailbox::{Mail, Reply};
 use crate::status::diagnostics::Diagnostics;
@@ -191,13 +191,7 @@ impl Node {
     /// # Errors
     /// [`RequestError::Stopping`] once the member has stopped.
     pub async fn diagnostics(&self) -> Result<Diagnostics, RequestError> {
-        let (reply, response) = oneshot::channel();
-        // Exempt from the inbox's limit, so that it works under overload.
-        self.shared
-            .inbox
-            .send(Mail::Diagnostics { reply })
-            .map_err(request_error)?;
-        let mut report = response.await.map_err(|_| RequestError::Stopping)?;
+        let mut report = self.report(|reply| Mail::Diagnostics { reply }).await?;
         let path = self.shared.data_dir.clone();
         let query = async {
             let turn = STATVFS_TURN.lock().await;

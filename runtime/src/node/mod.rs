@@ -210,13 +210,7 @@ impl Node {
     ///
     /// [`RequestError::Stopping`] once the member has stopped.
     pub async fn view(&self) -> Result<View, RequestError> {
-        let (reply, response) = oneshot::channel();
-        // Exempt from the inbox's limit, so that it works under overload.
-        self.shared
-            .inbox
-            .send(Mail::View { reply })
-            .map_err(request_error)?;
-        response.await.map_err(|_| RequestError::Stopping)
+        self.report(|reply| Mail::View { reply }).await
     }
 
     /// Asks this leader to transfer leadership to `to`, without waiting. [`Node::view`] shows
@@ -302,6 +296,13 @@ impl Node {
             Ok(Err(end)) => Err(WatchError::Ended(end)),
             Err(_) => Err(WatchError::Refused(RequestError::Stopping)),
         }
+    }
+
+    /// Requests a report. It is exempt from the inbox's limit, so that it works under overload.
+    async fn report<T>(&self, mail: fn(oneshot::Sender<T>) -> Mail) -> Result<T, RequestError> {
+        let (reply, response) = oneshot::channel();
+        self.shared.inbox.send(mail(reply)).map_err(request_error)?;
+        response.await.map_err(|_| RequestError::Stopping)
     }
 
     fn offer(&self, mail: Mail) -> Result<(), RequestError> {

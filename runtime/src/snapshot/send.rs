@@ -1,6 +1,5 @@
 //! Sends a snapshot to a peer. Core's [`Sender`] decides when to stream, retry or give up.
 
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::thread;

@@ -12,7 +12,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use quorate_core::wal::{Wal, WalLimits};
-use quorate_core::{BootstrapState, DiskId};
+use quorate_core::{BootstrapRecord, BootstrapState, DiskId};
 use quorate_storage::disk::{Disk, FileSystem as _};
 use quorate_storage::files::Directory;
 use quorate_storage::layout::{FORCED, HISTORY, INCOMING, Layout, VERSION, WAL, is_storage_name};
@@ -61,11 +61,7 @@ impl DataDir {
         // Check before creating the lock file: the directory may belong to another program.
         match classify(path)? {
             DirectoryContents::Formatted => {}
-            DirectoryContents::Unformatted | DirectoryContents::PartlyFormatted
-                if options.format =>
-            {
-                create_directory(path)?;
-            }
+            _ if options.format => create_directory(path)?,
             DirectoryContents::Unformatted | DirectoryContents::PartlyFormatted => {
                 return Err(StartError::Unformatted { path: path.clone() });
             }
@@ -104,6 +100,12 @@ impl DataDir {
 
     pub(crate) fn set_bootstrap(&self, state: &BootstrapState) -> Result<(), StartError> {
         self.store(BOOTSTRAP, state)
+    }
+
+    /// Marks this member as initialized, in the cluster of `record`.
+    pub(crate) fn set_initialized(&self, record: BootstrapRecord) -> Result<(), StartError> {
+        let record = Some(record);
+        self.set_bootstrap(&BootstrapState { record, born: true })
     }
 
     fn format(&self, options: &Options) -> Result<(), StartError> {

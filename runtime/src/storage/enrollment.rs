@@ -78,10 +78,7 @@ impl DataDir {
         self.upgrade_format(ticket.membership.format())?;
         self.store(TICKET, ticket)?;
         // Written last: until then a restart joins again.
-        self.set_bootstrap(&BootstrapState {
-            record: Some(ticket.birth.clone()),
-            born: true,
-        })?;
+        self.set_initialized(ticket.birth.clone())?;
         Ok(true)
     }
 }

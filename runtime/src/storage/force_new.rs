@@ -20,10 +20,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::Store;
-use quorate_core::{BootstrapRecord, BootstrapState, LogId, MemberIdentity, Write};
+use quorate_core::{BootstrapRecord, LogId, MemberIdentity, Write};
 use quorate_storage::history;
-use quorate_storage::layout::FORCED;
-use quorate_storage::layout::wal_error;
+use quorate_storage::layout::{FORCED, wal_error};
 use tracing::{info, warn};
 
 use super::directory::state::bootstrap_token;
@@ -52,10 +51,7 @@ pub(crate) fn record_flag(data_dir: &DataDir, is_set: bool) -> Result<(), StartE
 pub(crate) fn force_restored(data_dir: &DataDir, me: MemberIdentity) -> Result<(), StartError> {
     let record = new_record(me, "");
     let cluster = format!("{:x}", record.cluster_id());
-    data_dir.set_bootstrap(&BootstrapState {
-        record: Some(record),
-        born: true,
-    })?;
+    data_dir.set_initialized(record)?;
     warn!(
         cluster,
         "forced a new cluster from the restored backup, with this as its only member; remove \
@@ -124,10 +120,7 @@ pub(crate) fn force_new_cluster(
     advance(&mut state, last_write, bump);
     state.opening.store.detach_from_cluster();
     let applied = checkpoint(data_dir, state)?;
-    data_dir.set_bootstrap(&BootstrapState {
-        record: Some(record),
-        born: true,
-    })?;
+    data_dir.set_initialized(record)?;
     // The ticket with which this member joined the old cluster, if any, is obsolete.
     data_dir.remove_file(TICKET)?;
     data_dir.remove_file(FORCE_NEW)?;

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
 
@@ -83,7 +83,7 @@ impl FairSemaphore {
     pub async fn acquire(&self, owner: Owner, permits: usize) -> FairPermit {
         let (sender, granted) = oneshot::channel();
         let permit = {
-            let mut state = self.lock();
+            let mut state = lock(&self.0);
             state.sequence += 1;
             state.waiting += 1;
             let (ticket, permits) = (state.sequence, permits.min(state.shared));
@@ -106,19 +106,15 @@ impl FairSemaphore {
     /// Whether `limit` requests wait, and more than a few of them are `owner`'s. The caller then
     /// refuses the request, so an owner that floods the queue does not get others refused.
     pub(crate) fn is_full_for(&self, owner: &Owner, limit: usize) -> bool {
-        let state = self.lock();
+        let state = lock(&self.0);
         let own = state.owners.get(owner).map_or(0, |it| it.waiting.len());
         state.waiting >= limit && own >= OWN_QUEUE_MIN
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
     }
 }
 
 impl Drop for FairPermit {
     fn drop(&mut self) {
-        let mut state = self.semaphore.lock();
+        let mut state = lock(&self.semaphore.0);
         let was_waiting = state.update(&self.owner, |share| {
             let was_waiting = share.waiting.remove(&self.ticket).is_some();
             if !was_waiting {
@@ -250,7 +246,7 @@ mod tests {
                 );
             }
             drop((waiting, running));
-            let state = semaphore.lock();
+            let state = lock(&semaphore.0);
             assert!(
                 state.owners.is_empty() && state.queue.is_empty(),
                 "seed {seed}"

@@ -5,9 +5,4 @@ pub(crate) mod clock;
 pub(crate) mod fair_semaphore;
 pub(crate) mod runtime_thread;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Ignores poisoning, so no operation under the lock may leave the state half updated.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+pub(crate) use quorate_storage::sync::lock;

@@ -6,9 +6,6 @@ pub(crate) mod times;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use quorate_core::store::v3::View;
-use quorate_core::store::{Changes, SliceEvents};
-use quorate_core::{Index, LogId, NodeId};
 use quorate_storage::metrics::Metrics;
 use quorate_storage::rows::Bytes;
 use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report};
@@ -67,29 +64,8 @@ impl Workers {
         let _ = self.log.send(mail);
     }
 
-    pub(crate) fn checkpoint(&self, changes: Changes) {
-        let mail = CheckpointMail::Write(Box::new(changes));
+    pub(crate) fn send(&self, mail: CheckpointMail) {
         let _ = self.checkpoints.send(mail);
-    }
-
-    pub(crate) fn pin_snapshot(&self, to: NodeId) {
-        let _ = self.checkpoints.send(CheckpointMail::PinSnapshot(to));
-    }
-
-    pub(crate) fn discard(&self, last: LogId) {
-        let _ = self.checkpoints.send(CheckpointMail::Discard(last));
-    }
-
-    pub(crate) fn free(&self, garbage: Vec<SliceEvents>) {
-        let _ = self.checkpoints.send(CheckpointMail::Free(garbage));
-    }
-
-    pub(crate) fn free_views(&self, views: Vec<View>) {
-        let _ = self.checkpoints.send(CheckpointMail::FreeViews(views));
-    }
-
-    pub(crate) fn purge(&self, index: Index) {
-        let _ = self.checkpoints.send(CheckpointMail::Purge(index));
     }
 
     pub(crate) fn read(&self, slice: SliceRead) {

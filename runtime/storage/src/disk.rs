@@ -355,8 +355,12 @@ pub(crate) fn is_displaced(file: &dyn File, path: &Path) -> bool {
 }
 
 pub(crate) fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
-    file.read_at(&mut bytes, 0)?;
+    read_range(file, 0..file.length()?)
+}
+
+pub(crate) fn read_range(file: &dyn File, range: Range<u64>) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
+    file.read_at(&mut bytes, range.start)?;
     Ok(bytes)
 }
 

@@ -24,7 +24,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use quorate_core::Index;
 use quorate_core::membership::ClusterFormat;
@@ -95,7 +95,7 @@ impl Layout {
         let mut names = root.list().unwrap_or_default();
         names.retain(|it| it != FORCED && root.len(it).is_ok_and(|len| len <= SMALL_BYTES_MAX));
         let copy = |name: String| Some((name.clone(), metadata_file::load(&root, &name).ok()?));
-        *self.copies() = names.into_iter().filter_map(copy).collect();
+        *lock(&self.copies) = names.into_iter().filter_map(copy).collect();
     }
 
     /// Finds a small file that is corrupt or missing, or a missing directory of history. With
@@ -112,22 +112,18 @@ impl Layout {
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         let history = matches!(self.has(HISTORY), Ok(false)).then(|| HISTORY.to_owned());
-        history.or_else(|| self.copies().keys().find(is_corrupt).cloned())
+        history.or_else(|| lock(&self.copies).keys().find(is_corrupt).cloned())
     }
 
     /// Recreates what [`find_corrupt`](Self::find_corrupt) has found.
     pub(crate) fn repair(&self, name: &str) -> Result<(), StartError> {
-        let copies = self.copies();
+        let copies = lock(&self.copies);
         match copies.get(name) {
             Some(body) => self.store_body(name, body),
             None => self
                 .make_directory(&self.path.join(HISTORY))
                 .and_then(|()| self.sync()),
         }
-    }
-
-    fn copies(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
-        lock(&self.copies)
     }
 
     /// The current generation of tables.
@@ -223,8 +219,7 @@ impl Layout {
     /// Durably marks the directory for `format`, so that releases without it refuse to open it.
     pub fn upgrade_format(&self, format: ClusterFormat) -> Result<(), StartError> {
         // The file may have been corrupted since the member started.
-        let copy = self
-            .copies()
+        let copy = lock(&self.copies)
             .get(VERSION)
             .and_then(|it| postcard::from_bytes(it).ok());
         if copy.map_or_else(|| self.load::<u32>(VERSION), Ok)? >= directory_format(format) {
@@ -273,7 +268,7 @@ impl Layout {
     /// Replaces the small file `name`, atomically and durably.
     pub fn store<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StartError> {
         let body = postcard::to_allocvec(value).expect("plain data encodes");
-        let mut copies = self.copies();
+        let mut copies = lock(&self.copies);
         self.store_body(name, &body)?;
         copies.insert(name.to_owned(), body);
         Ok(())
@@ -348,7 +343,7 @@ impl Layout {
     /// Durably removes the file `name`, if it exists.
     pub fn remove_file(&self, name: &str) -> Result<(), StartError> {
         let path = self.path.join(name);
-        self.copies().remove(name);
+        lock(&self.copies).remove(name);
         match self.disk.remove_file(&path) {
             Ok(()) => self.sync(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

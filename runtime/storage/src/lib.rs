@@ -50,7 +50,7 @@ mod reserve;
 pub mod rows;
 pub mod shared;
 pub mod snapshot;
-mod sync;
+pub mod sync;
 pub mod tables;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -14,7 +14,7 @@ use quorate_core::{BootstrapRecord, LogId, NodeId, RecoveredState};
 use tracing::{error, info};
 
 use crate::disk::Disk;
-use crate::error::{Damage, RESTORE, StartError};
+use crate::error::{Damage, StartError};
 use crate::files::Directory;
 use crate::history;
 use crate::layout::{HISTORY, Layout, wal_error};
@@ -225,12 +225,10 @@ fn mismatch_error(layout: &Layout, mismatch: LogMismatch, damage: Option<&wal::D
     let wal = layout.wal();
     let path = wal.path();
     match (mismatch, damage) {
-        (LogMismatch::Lost { .. }, Some(damage)) => Damage {
-            path: path.join(&damage.file),
-            offset: Some(damage.offset),
-            what: format!("{}: {mismatch}", damage.what),
-            advice: RESTORE,
-        },
+        (LogMismatch::Lost { .. }, Some(damage)) => {
+            let what = format!("{}: {mismatch}", damage.what);
+            Damage::new(&path.join(&damage.file), Some(damage.offset), what)
+        }
         (LogMismatch::Lost { .. } | LogMismatch::Apart { .. }, _) => {
             Damage::new(path, None, mismatch.to_string())
         }

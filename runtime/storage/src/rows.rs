@@ -5,6 +5,8 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_core::wal::WalError;
+
 use crate::error::{StartError, is_full};
 
 /// An open table store. Its methods block. After any error it must be reopened, which fails while a
@@ -117,7 +119,7 @@ impl Deref for Bytes {
     }
 }
 
-/// An error from the table store. The handle is unusable afterwards.
+/// An error from the table store, or from writing a checkpoint. The handle is unusable afterwards.
 #[derive(Debug)]
 pub struct TablesError {
     /// The disk is full.
@@ -136,6 +138,16 @@ impl TablesError {
         StartError::Tables {
             path: path.to_owned(),
             what: self.what,
+        }
+    }
+}
+
+impl From<WalError> for TablesError {
+    fn from(error: WalError) -> Self {
+        Self {
+            full: error == WalError::Full,
+            is_corrupt: false,
+            what: error.to_string(),
         }
     }
 }

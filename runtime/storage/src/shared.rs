@@ -199,13 +199,13 @@ impl Shared {
 
     /// Describes corruption that has not been repaired yet, if any is known.
     pub fn corruption(&self) -> Option<String> {
-        let found = self.corrupt().values().next().cloned();
+        let found = lock(&self.corrupt).values().next().cloned();
         let has_corrupt_files = self.metrics().files.corrupt_files.get() > 0;
         found.or_else(|| has_corrupt_files.then(|| format!("a value file is corrupt; {REPAIRING}")))
     }
 
     pub(crate) fn is_corrupt(&self, part: Part) -> bool {
-        self.corrupt().contains_key(&part)
+        lock(&self.corrupt).contains_key(&part)
     }
 
     pub(crate) fn note_corruption(&self, part: Part, what: &dyn fmt::Display) {
@@ -214,8 +214,7 @@ impl Shared {
         } else {
             REPAIRING
         };
-        if self
-            .corrupt()
+        if lock(&self.corrupt)
             .insert(part, format!("{what}; {advice}"))
             .is_none()
         {
@@ -226,7 +225,7 @@ impl Shared {
     }
 
     pub(crate) fn note_repair(&self, part: Part) {
-        if self.corrupt().remove(&part).is_some() {
+        if lock(&self.corrupt).remove(&part).is_some() {
             info!(
                 ?part,
                 "rewrote the corrupt files from memory; check the disk"
@@ -237,14 +236,10 @@ impl Shared {
     }
 
     pub(crate) fn publish_corruption(&self) {
-        let (parts, metrics) = (self.corrupt(), &self.metrics().files);
+        let (parts, metrics) = (lock(&self.corrupt), &self.metrics().files);
         let (value_files, found) = self.history.values.load().report_corruption();
         metrics.corrupt_files.set(gauge(parts.len() + value_files));
         metrics.corruptions.inc_by(found);
-    }
-
-    fn corrupt(&self) -> MutexGuard<'_, BTreeMap<Part, String>> {
-        lock(&self.corrupt)
     }
 
     pub(crate) fn rewrite(&self) -> MutexGuard<'_, Rewrite> {

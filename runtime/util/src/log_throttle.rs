@@ -42,6 +42,12 @@ impl<K: Ord> LogThrottle<K> {
         self.admit_key(key, Instant::now()).is_some()
     }
 
+    /// The released name of [`Self::allow`].
+    #[doc(hidden)]
+    pub fn is_news(&self, what: K) -> bool {
+        self.allow(what)
+    }
+
     /// Returns `None` if the message must be suppressed, and otherwise the number of messages
     /// about `key` that were suppressed since the last one logged.
     pub fn admit_key(&self, key: K, now: Instant) -> Option<u64> {
@@ -81,14 +87,6 @@ impl LogThrottle {
 impl<K> Default for LogThrottle<K> {
     fn default() -> Self {
         Self::new(1, Duration::from_secs(60))
-    }
-}
-
-impl<K: Ord> LogThrottle<K> {
-    /// The released name of [`Self::allow`].
-    #[doc(hidden)]
-    pub fn is_news(&self, what: K) -> bool {
-        self.allow(what)
     }
 }
 

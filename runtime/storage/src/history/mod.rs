@@ -29,7 +29,7 @@ pub use reader::{read, read_for};
 use serde::{Deserialize, Serialize};
 use tracing::{error, warn};
 
-use crate::disk::{File, Mode, read_all, unless_missing};
+use crate::disk::{File, Mode, read_all, read_range, unless_missing};
 use crate::error::{StartError, is_unreadable};
 use crate::files::Directory;
 use crate::layout::{INCOMING, wal_error};
@@ -40,7 +40,7 @@ use crate::values::{Reader, ValueRef, Values, Writer};
 /// Starts the first record of a packed slice. No event starts like this, packed or not.
 const HEADER_MARKER: [u8; 2] = [0x81, 0];
 /// That record ends within this many bytes of the file.
-const HEADER_END_MAX: usize = 256;
+const HEADER_END_MAX: u64 = 256;
 
 /// The survey reads a limited number of bytes. A slice counts as at least this many against that
 /// limit, since opening it has a cost too.
@@ -356,9 +356,7 @@ pub(crate) fn open(files: &Directory, id: SliceId) -> io::Result<Option<OpenSlic
         return Ok(None);
     };
     let length = file.length()?;
-    let mut start =
-        vec![0; usize::try_from(length).map_or(HEADER_END_MAX, |it| it.min(HEADER_END_MAX))];
-    file.read_at(&mut start, 0)?;
+    let start = read_range(&*file, 0..length.min(HEADER_END_MAX))?;
     let header = slice::first_record(id, &start).and_then(PackedHeader::parse);
     Ok(Some(OpenSlice {
         id,

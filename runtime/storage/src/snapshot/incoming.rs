@@ -235,11 +235,7 @@ impl Incoming {
     fn take_verified(&self, last: LogId) -> Option<Verified> {
         let mut state = lock(&self.state);
         let is_ready = state.receiver.ready() == Some(last);
-        if is_ready {
-            state.verified.take()
-        } else {
-            None
-        }
+        state.verified.take_if(|_| is_ready)
     }
 
     /// Installs the snapshot on disk: moves its slices into place, then atomically switches to its

@@ -12,6 +12,7 @@ use quorate_core::LogId;
 use quorate_core::snapshot::{CheckpointReader, Framer, SliceFile, SnapshotFrame, SnapshotHeader};
 use quorate_core::store::{Changes, SliceInfo, Store, Value};
 
+use crate::disk::read_range;
 use crate::files::Directory;
 use crate::history::{self, OpenSlice};
 use crate::rows::{Bytes, RowIterator};
@@ -338,11 +339,8 @@ impl CheckpointReader for Reader<'_> {
         let slice = slice.ok_or_else(|| format!("there is no slice {position}"))?;
         let chunk = match slice.is_packed {
             true => self.read_packed(position, slice, offset, length),
-            false => {
-                let mut chunk = vec![0; length];
-                let read = slice.file.read_at(&mut chunk, offset);
-                read.map(|()| chunk).map_err(|error| error.to_string())
-            }
+            false => read_range(&*slice.file, offset..offset + length as u64)
+                .map_err(|error| error.to_string()),
         };
         let chunk = chunk.map_err(|error| format!("slice {position}: {error}"))?;
         Ok(Value::new(&chunk))

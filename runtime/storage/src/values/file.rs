@@ -16,7 +16,7 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ValueRef;
-use crate::disk::{Disk, File, Mode};
+use crate::disk::{Disk, File, Mode, read_range};
 use crate::error::is_unreadable;
 
 pub(super) const UNFINISHED: &str = ".new";
@@ -115,12 +115,6 @@ fn read_trailer(file: &dyn File) -> io::Result<(Range<u64>, u64)> {
     let start = end.checked_sub(u32::from_le_bytes(length).into());
     let start = start.filter(|_| magic == MAGIC).ok_or_else(corrupt_list)?;
     Ok((start..end, u64::from_le_bytes(hash)))
-}
-
-pub(super) fn read_range(file: &dyn File, range: Range<u64>) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
-    file.read_at(&mut bytes, range.start)?;
-    Ok(bytes)
 }
 
 pub(super) fn corrupt_list() -> io::Error {

@@ -36,7 +36,7 @@ use tracing::error;
 pub use writer::Writer;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::disk::{Disk, Limits, Mode, unless_missing};
+use crate::disk::{Disk, Limits, Mode, read_range, unless_missing};
 use crate::sync::lock;
 
 /// The subdirectory of the tables that has the value files. It is created with the first of them.
@@ -257,7 +257,7 @@ impl Values {
             return Ok(Entries::clone(entries));
         }
         let file = self.disk.open(&self.path(run.start.file), Mode::Read)?;
-        let list = file::read_range(&*file, run.list.clone())?;
+        let list = read_range(&*file, run.list.clone())?;
         let entries = run.decode(&list).ok_or_else(file::corrupt_list)?;
         self.lock().index.cache(run, &entries, self.disk.limits());
         Ok(entries)

@@ -19,7 +19,7 @@ use quorate_core::wal::{WalError, slice};
 use tracing::{error, warn};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::disk::{Disk, Mode};
+use crate::disk::{Disk, Mode, read_range};
 use crate::error::{StartError, is_unreadable};
 use crate::history;
 use crate::rows::RowFile;
@@ -298,8 +298,7 @@ impl TableScan {
             file.evict_from_cache();
         }
         let bytes = found.length.saturating_sub(self.offset).min(budget);
-        let mut piece = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
-        file.read_at(&mut piece, self.offset)?;
+        let piece = read_range(&*file, self.offset..self.offset + bytes)?;
         self.hasher.update(&piece);
         self.offset += bytes;
         if sum.is_none() && piece.iter().any(|&byte| byte != 0) {

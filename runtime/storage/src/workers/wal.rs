@@ -372,8 +372,6 @@ impl WalWriter {
         metrics.syncs.inc();
         metrics.sync_time.inc_by(took.as_secs_f64());
         let entries: usize = self.waiting.iter().map(|write| write.entries.len()).sum();
-        metrics
-            .batch_entries
-            .observe(f64::from(u32::try_from(entries).unwrap_or(u32::MAX)));
+        metrics.batch_entries.observe(entries as f64);
     }
 }

@@ -29,11 +29,7 @@ impl Merge {
 
     pub(super) fn join(mut self) -> Outcome {
         let joined = self.0.take().map_or(Ok(Ok(())), JoinHandle::join);
-        joined.map_err(|_| TablesError {
-            is_corrupt: false,
-            full: false,
-            what: "the merge thread panicked".to_owned(),
-        })?
+        joined.map_err(|_| io::Error::other("the merge thread panicked"))?
     }
 }
 

@@ -282,9 +282,7 @@ struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {
-        let (head, rest) = self.0.split_at_checked(length)?;
-        self.0 = rest;
-        Some(head)
+        self.0.split_off(..length)
     }
 
     fn number<const N: usize>(&mut self) -> Option<[u8; N]> {

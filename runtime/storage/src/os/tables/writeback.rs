@@ -4,8 +4,10 @@
 //! that one large flush.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
+
+use crate::disk::unless_missing;
 
 const BATCH_BYTES: usize = 2 << 20;
 
@@ -29,14 +31,11 @@ impl Writeback {
             return Ok(());
         }
         self.waiting = 0;
-        match newest(&self.tables)? {
-            // A compaction may have replaced and removed the table in the meantime.
-            Some(path) => match File::open(path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-                opened => opened?.sync_data(),
-            },
-            None => Ok(()),
-        }
+        let Some(path) = newest(&self.tables)? else {
+            return Ok(());
+        };
+        // A compaction may have replaced and removed the table in the meantime.
+        unless_missing(File::open(path))?.map_or(Ok(()), |file| file.sync_data())
     }
 }
 

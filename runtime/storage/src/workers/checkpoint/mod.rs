@@ -16,7 +16,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_core::replica::Input;
 use quorate_core::store::{Changes, Store};
-use quorate_core::wal::WalError;
 use quorate_core::{Instant, LogId, NodeId};
 use tracing::{debug, error, info};
 
@@ -64,12 +63,6 @@ pub struct Checkpointer {
     purge: Option<Purge>,
     defragmentation: Option<Defragmentation>,
     pending_pins: Vec<NodeId>,
-}
-
-#[derive(Debug)]
-struct Failure {
-    full: bool,
-    what: String,
 }
 
 impl Checkpointer {
@@ -361,7 +354,7 @@ impl Checkpointer {
     /// Writes a checkpoint in a crash-safe order: first the new slices and values, durably; then,
     /// atomically, the rows that refer to them; and only then removes the slices that are no longer
     /// listed.
-    fn write(&mut self, changes: &Changes) -> Result<(), Failure> {
+    fn write(&mut self, changes: &Changes) -> Result<(), TablesError> {
         let begun = std::time::Instant::now();
         self.make_room_for(changes);
         // A new slice that comes without its events is the lost one. Evict it along with all older
@@ -378,8 +371,9 @@ impl Checkpointer {
             return Err(io::Error::other("cannot discard the corrupt history").into());
         }
         let shared = Arc::clone(&self.shared);
-        shared.format_gate.ensure().map_err(|error| Failure {
+        shared.format_gate.ensure().map_err(|error| TablesError {
             full: error.is_full(),
+            is_corrupt: false,
             what: error.to_string(),
         })?;
         let store = self.begin_rewrite(changes.applied)?;
@@ -455,7 +449,7 @@ impl Checkpointer {
 
     /// Handles a failed checkpoint. Reopens the tables, because compaction never resumes after an
     /// error.
-    fn handle_failure(&mut self, failure: &Failure) {
+    fn handle_failure(&mut self, failure: &TablesError) {
         error!(
             what = failure.what,
             "checkpoint failed; its changes remain in the WAL and it will be retried"
@@ -504,29 +498,5 @@ impl Checkpointer {
 impl fmt::Debug for Checkpointer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Checkpointer({})", self.summary.last())
-    }
-}
-
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Self {
-        TablesError::from(error).into()
-    }
-}
-
-impl From<TablesError> for Failure {
-    fn from(error: TablesError) -> Self {
-        Self {
-            full: error.full,
-            what: error.what,
-        }
-    }
-}
-
-impl From<WalError> for Failure {
-    fn from(error: WalError) -> Self {
-        Self {
-            full: error == WalError::Full,
-            what: error.to_string(),
-        }
     }
 }
