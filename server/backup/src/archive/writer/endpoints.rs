@@ -8,7 +8,7 @@ use crate::archive::protocol::Probe;
 
 const LEARNED_MAX: usize = 64;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Endpoints {
     /// The URLs from `--endpoints`. Only they count toward a majority. Otherwise an unrelated
     /// cluster could gain one through the URLs in its own member list.

@@ -26,7 +26,7 @@ const PLAIN_TEXT: &str = "the backup is encrypted, so this would add plain text 
 
 /// The driver calls [`Self::poll`] until it returns `None`: at the start, after each other call,
 /// and at the [deadline](Self::deadline). It passes each action's outcome to [`Self::handle`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Machine {
     settings: Settings,
     encrypts: bool,
@@ -55,19 +55,9 @@ impl Machine {
         Self {
             encrypts,
             endpoints: Endpoints::new(&settings.endpoints),
-            report: Report::default(),
-            cluster_id: None,
-            timelines: None,
-            session: None,
-            epoch: 0,
-            running: BTreeMap::new(),
-            probe_at: Duration::ZERO,
-            list_timelines_at: Duration::ZERO,
-            is_announcement_due: false,
-            is_announced: false,
             stop_at: settings.is_once.then_some(Duration::ZERO),
-            exit: None,
             settings,
+            ..Self::default()
         }
     }
 

@@ -89,14 +89,13 @@ impl Report {
         streak.count
     }
 
-    pub(super) fn succeed(&mut self, task: Task) -> bool {
+    pub(super) fn succeed(&mut self, task: Task) {
         let had_failed = self.streaks[task as usize].take().is_some();
         match task {
             Task::Changes if had_failed => info!("storing changes again"),
             Task::Check if had_failed => info!("the backup has passed its check again"),
             Task::Changes | Task::Check | Task::Full | Task::Prune => {}
         }
-        had_failed
     }
 
     pub(super) const fn is_failing(&self, task: Task) -> bool {
