@@ -31,22 +31,7 @@ pub(crate) struct Target {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a seed or plan, then run it again to check determinism.
-    Run {
-        #[command(flatten)]
-        target: Target,
-        /// Print the trace hash as the last line.
-        #[arg(long)]
-        hash: bool,
-        /// Print every event.
-        #[arg(long)]
-        trace: bool,
-        /// With --trace, print only the events of this node.
-        #[arg(long)]
-        node: Option<usize>,
-        /// Stop after this many steps.
-        #[arg(long)]
-        until: Option<u64>,
-    },
+    Run(RunArgs),
     /// Write a run's parameters, faults and operations as a JSON plan, up to the first violation.
     Plan {
         /// `<profile>:<seed>`; a bare number uses the swarm profile.
@@ -56,92 +41,122 @@ pub(crate) enum Command {
         output: Option<PathBuf>,
     },
     /// Minimize a failing run and write its plan.
-    Shrink {
-        #[command(flatten)]
-        target: Target,
-        /// Output file [default: standard output].
-        #[arg(short, long)]
-        output: Option<PathBuf>,
-        /// Time limit in seconds.
-        #[arg(long, default_value_t = 60)]
-        seconds: u32,
-        /// Treat reaching this coverage mark as the failure; `sweep` lists the marks.
-        #[arg(long)]
-        mark: Option<String>,
-    },
+    Shrink(ShrinkArgs),
     /// Write an HTML space-time diagram of a run.
-    Show {
-        #[command(flatten)]
-        target: Target,
-        /// Output file [default: `<profile>-<seed>.html`, or named after the plan].
-        #[arg(short, long)]
-        output: Option<PathBuf>,
-        /// Stop after this many steps.
-        #[arg(long)]
-        until: Option<u64>,
-        /// Start of the diagram, in simulated seconds.
-        #[arg(long, value_parser = parse_seconds)]
-        from: Option<Time>,
-        /// End of the diagram, in simulated seconds.
-        #[arg(long, value_parser = parse_seconds)]
-        to: Option<Time>,
-    },
+    Show(ShowArgs),
     /// Run a range of seeds on all CPUs.
-    Sweep {
-        /// Number of seeds.
-        #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u64).range(1..))]
-        seeds: u64,
-        /// First seed.
-        #[arg(long, default_value_t = 0)]
-        from: u64,
-        /// Stop at the first failure.
-        #[arg(long)]
-        fail_fast: bool,
-        /// Use only this profile [default: 60% swarm, 20% churn, the other profiles in turn].
-        /// `v3-PROFILE` adds v3 clients to one profile, and `v3` to all of the default mix.
-        #[arg(long)]
-        profile: Option<String>,
-    },
+    Sweep(SweepArgs),
     /// Explore every event order of a three-member cluster within the given bounds.
-    Exhaust {
-        /// Maximum number of election timeouts.
-        #[arg(long, default_value_t = 2)]
-        elections: u8,
-        /// Maximum number of times a follower loses contact with its leader without campaigning.
-        #[arg(long, default_value_t = 1)]
-        lapses: u8,
-        /// Maximum number of crashes.
-        #[arg(long, default_value_t = 1)]
-        crashes: u8,
-        /// Maximum number of delayed disk writes.
-        #[arg(long, default_value_t = 1)]
-        slow: u8,
-        /// Maximum number of snapshot installs.
-        #[arg(long, default_value_t = 0)]
-        snapshots: u8,
-        /// Keep obsolete messages deliverable.
-        #[arg(long)]
-        late: bool,
-        /// Maximum number of times a leader's heartbeat timer fires.
-        #[arg(long, default_value_t = 0)]
-        heartbeats: u8,
-        /// Number of members that begin as learners.
-        #[arg(long, default_value_t = 0, value_parser = value_parser!(u8).range(0..=2))]
-        learners: u8,
-        /// Let appends and read rounds overlap, as between distant members.
-        #[arg(long)]
-        pipeline: bool,
-        /// Operations in order, one letter each: w for a write, r for a read, p to promote the last
-        /// member, x to remove it, l to remove the initial leader.
-        #[arg(long, default_value = "wr")]
-        operations: Operations,
-        /// Maximum entries per append and per disk write.
-        #[arg(long, default_value = "1")]
-        batch: NonZeroUsize,
-        /// Give up after this many states; each takes under 1 KB of memory.
-        #[arg(long, default_value_t = 10_000_000)]
-        states: usize,
-    },
+    Exhaust(ExhaustArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RunArgs {
+    #[command(flatten)]
+    pub target: Target,
+    /// Print the trace hash as the last line.
+    #[arg(long)]
+    pub hash: bool,
+    /// Print every event.
+    #[arg(long)]
+    pub trace: bool,
+    /// With --trace, print only the events of this node.
+    #[arg(long)]
+    pub node: Option<usize>,
+    /// Stop after this many steps.
+    #[arg(long)]
+    pub until: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ShrinkArgs {
+    #[command(flatten)]
+    pub target: Target,
+    /// Output file [default: standard output].
+    #[arg(short, long)]
+    pub output: Option<PathBuf>,
+    /// Time limit in seconds.
+    #[arg(long, default_value_t = 60)]
+    pub seconds: u32,
+    /// Treat reaching this coverage mark as the failure; `sweep` lists the marks.
+    #[arg(long)]
+    pub mark: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ShowArgs {
+    #[command(flatten)]
+    pub target: Target,
+    /// Output file [default: `<profile>-<seed>.html`, or named after the plan].
+    #[arg(short, long)]
+    pub output: Option<PathBuf>,
+    /// Stop after this many steps.
+    #[arg(long)]
+    pub until: Option<u64>,
+    /// Start of the diagram, in simulated seconds.
+    #[arg(long, value_parser = parse_seconds)]
+    pub from: Option<Time>,
+    /// End of the diagram, in simulated seconds.
+    #[arg(long, value_parser = parse_seconds)]
+    pub to: Option<Time>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SweepArgs {
+    /// Number of seeds.
+    #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u64).range(1..))]
+    pub seeds: u64,
+    /// First seed.
+    #[arg(long, default_value_t = 0)]
+    pub from: u64,
+    /// Stop at the first failure.
+    #[arg(long)]
+    pub fail_fast: bool,
+    /// Use only this profile [default: 60% swarm, 20% churn, the other profiles in turn].
+    /// `v3-PROFILE` adds v3 clients to one profile, and `v3` to all of the default mix.
+    #[arg(long)]
+    pub profile: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ExhaustArgs {
+    /// Maximum number of election timeouts.
+    #[arg(long, default_value_t = 2)]
+    pub elections: u8,
+    /// Maximum number of times a follower loses contact with its leader without campaigning.
+    #[arg(long, default_value_t = 1)]
+    pub lapses: u8,
+    /// Maximum number of crashes.
+    #[arg(long, default_value_t = 1)]
+    pub crashes: u8,
+    /// Maximum number of delayed disk writes.
+    #[arg(long, default_value_t = 1)]
+    pub slow: u8,
+    /// Maximum number of snapshot installs.
+    #[arg(long, default_value_t = 0)]
+    pub snapshots: u8,
+    /// Keep obsolete messages deliverable.
+    #[arg(long)]
+    pub late: bool,
+    /// Maximum number of times a leader's heartbeat timer fires.
+    #[arg(long, default_value_t = 0)]
+    pub heartbeats: u8,
+    /// Number of members that begin as learners.
+    #[arg(long, default_value_t = 0, value_parser = value_parser!(u8).range(0..=2))]
+    pub learners: u8,
+    /// Let appends and read rounds overlap, as between distant members.
+    #[arg(long)]
+    pub pipeline: bool,
+    /// Operations in order, one letter each: w for a write, r for a read, p to promote the last
+    /// member, x to remove it, l to remove the initial leader.
+    #[arg(long, default_value = "wr")]
+    pub operations: Operations,
+    /// Maximum entries per append and per disk write.
+    #[arg(long, default_value = "1")]
+    pub batch: NonZeroUsize,
+    /// Give up after this many states; each takes under 1 KB of memory.
+    #[arg(long, default_value_t = 10_000_000)]
+    pub states: usize,
 }
 
 fn parse_seconds(text: &str) -> Result<Time, String> {

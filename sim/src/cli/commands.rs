@@ -20,105 +20,22 @@ use quorate_sim::search::sweep::{Totals, sweep};
 use quorate_sim::trace::log::FAILURE_LOG_LINES;
 use quorate_sim::trace::timeline::Span;
 
-use super::args::{Command, Target};
+use super::args::{Command, ExhaustArgs, RunArgs, ShowArgs, ShrinkArgs, SweepArgs, Target};
 use super::progress::Progress;
 
 /// Runs a subcommand and returns whether it found no violation.
 pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool> {
     match command {
-        Command::Run {
-            target,
-            hash,
-            trace,
-            node,
-            until,
-        } => {
-            let instrumentation = Instrumentation {
-                checks: true,
-                lines: if trace { usize::MAX } else { 0 },
-                until,
-                ..Instrumentation::default()
-            };
-            run_one(out, &target.read()?, instrumentation, hash, node)
-        }
+        Command::Run(args) => run_one(out, &args),
         Command::Plan { run, output } => {
             let (report, plan) = run_and_record(Options::new(run), Instrumentation::default());
             write_plan(out, &plan, output.as_deref())?;
             Ok(report.failure.is_none())
         }
-        Command::Shrink {
-            target,
-            output,
-            seconds,
-            mark,
-        } => {
-            let limit = Duration::from_secs(seconds.into());
-            shrink(
-                out,
-                &target.read()?,
-                output.as_deref(),
-                mark.as_deref(),
-                limit,
-            )
-        }
-        Command::Show {
-            target,
-            output,
-            until,
-            from,
-            to,
-        } => {
-            let all = Span::default();
-            let span = Span {
-                from: from.unwrap_or(all.from),
-                to: to.unwrap_or(all.to),
-            };
-            if span.to < span.from {
-                return Err(io::Error::other("--to is before --from"));
-            }
-            let instrumentation = Instrumentation {
-                until,
-                scene: Some(span),
-                ..Instrumentation::default()
-            };
-            show(out, &target.read()?, instrumentation, output)
-        }
-        Command::Sweep {
-            seeds,
-            from,
-            profile,
-            fail_fast,
-        } => run_sweep(out, profile, from, seeds, fail_fast),
-        Command::Exhaust {
-            elections,
-            lapses,
-            crashes,
-            slow,
-            snapshots,
-            late,
-            heartbeats,
-            learners,
-            pipeline,
-            operations,
-            batch,
-            states,
-        } => {
-            let budget = Budget {
-                elections,
-                lapses,
-                crashes,
-                slow,
-                snapshots,
-                late,
-                operations,
-                batch: batch.get(),
-                states,
-            };
-            let mut bounds = Bounds::from(budget);
-            (bounds.heartbeats, bounds.learners) = (heartbeats, learners.into());
-            bounds.pipeline = pipeline;
-            exhaust(out, &bounds)
-        }
+        Command::Shrink(args) => shrink(out, &args),
+        Command::Show(args) => show(out, args),
+        Command::Sweep(args) => run_sweep(out, args),
+        Command::Exhaust(args) => exhaust(out, args),
     }
 }
 
@@ -197,14 +114,10 @@ fn read_plan(path: &Path) -> io::Result<Plan> {
 }
 
 /// Minimizes a failing run. Returns true if the run passes and there was nothing to do.
-fn shrink(
-    out: &mut impl Write,
-    subject: &Subject,
-    output: Option<&Path>,
-    name: Option<&str>,
-    limit: Duration,
-) -> io::Result<bool> {
-    let mut plan = subject.plan();
+fn shrink(out: &mut impl Write, args: &ShrinkArgs) -> io::Result<bool> {
+    let (output, name) = (args.output.as_deref(), args.mark.as_deref());
+    let limit = Duration::from_secs(args.seconds.into());
+    let mut plan = args.target.read()?.plan();
     // A `Mark` goes to the shrinker, and a `CoverageMark` to the plan.
     let mark = name.and_then(|name| name.parse().ok());
     if let (Some(name), None) = (name, mark) {
@@ -218,14 +131,9 @@ fn shrink(
         return Ok(true);
     };
     let on_progress = |shrink: &Shrink| {
-        let Plan {
-            run,
-            knobs: parameters,
-            operations,
-            faults,
-            ..
-        } = &shrink.plan;
-        let (nodes, operations, faults) = (parameters.members, operations.len(), faults.len());
+        let plan = &shrink.plan;
+        let (run, nodes) = (plan.run, plan.knobs.members);
+        let (operations, faults) = (plan.operations.len(), plan.faults.len());
         let _ = writeln!(
             io::stderr(),
             "{run}: {nodes} nodes, {operations} operations, {faults} faults after {} tries",
@@ -249,15 +157,16 @@ fn shrink(
     Ok(false)
 }
 
-fn run_one(
-    out: &mut impl Write,
-    subject: &Subject,
-    instrumentation: Instrumentation,
-    hash: bool,
-    node: Option<usize>,
-) -> io::Result<bool> {
+fn run_one(out: &mut impl Write, args: &RunArgs) -> io::Result<bool> {
+    let instrumentation = Instrumentation {
+        checks: true,
+        lines: if args.trace { usize::MAX } else { 0 },
+        until: args.until,
+        ..Instrumentation::default()
+    };
+    let subject = args.target.read()?;
     let options = subject.options();
-    if let Some(node) = node.filter(|&node| node >= options.nodes()) {
+    if let Some(node) = args.node.filter(|&node| node >= options.nodes()) {
         let description = format!(
             "invalid --node {node}: the last node is {}",
             options.nodes() - 1
@@ -269,7 +178,7 @@ fn run_one(
     let report = subject.run(instrumentation);
     let elapsed = start.elapsed();
     if instrumentation.lines > 0 {
-        let nodes: Vec<usize> = node.into_iter().collect();
+        let nodes: Vec<usize> = args.node.into_iter().collect();
         for line in report.log.last(&nodes, usize::MAX) {
             writeln!(out, "{line}")?;
         }
@@ -295,20 +204,28 @@ fn run_one(
     if passed {
         writeln!(out, "no violation found")?;
     }
-    if hash {
+    if args.hash {
         writeln!(out, "{:032x}", report.hash)?;
     }
     Ok(passed)
 }
 
-fn show(
-    out: &mut impl Write,
-    subject: &Subject,
-    instrumentation: Instrumentation,
-    output: Option<PathBuf>,
-) -> io::Result<bool> {
-    let report = subject.run(instrumentation);
-    let path = output.unwrap_or_else(|| subject.page());
+fn show(out: &mut impl Write, args: ShowArgs) -> io::Result<bool> {
+    let all = Span::default();
+    let span = Span {
+        from: args.from.unwrap_or(all.from),
+        to: args.to.unwrap_or(all.to),
+    };
+    if span.to < span.from {
+        return Err(io::Error::other("--to is before --from"));
+    }
+    let subject = args.target.read()?;
+    let report = subject.run(Instrumentation {
+        until: args.until,
+        scene: Some(span),
+        ..Instrumentation::default()
+    });
+    let path = args.output.unwrap_or_else(|| subject.page());
     let page = diagram::page(&subject.options(), &report, &subject.replay());
     write_file(&path, &page)?;
     match &report.failure {
@@ -348,15 +265,10 @@ fn print_speed(out: &mut impl Write, totals: &Totals) -> io::Result<()> {
     )
 }
 
-fn run_sweep(
-    out: &mut impl Write,
-    profile: Option<String>,
-    from: u64,
-    seeds: u64,
-    fail_fast: bool,
-) -> io::Result<bool> {
+fn run_sweep(out: &mut impl Write, args: SweepArgs) -> io::Result<bool> {
+    let (from, seeds) = (args.from, args.seeds);
     // v3 clients and churn are in a seed's high bits, so the name can change the first seed.
-    let (profile, from) = match profile {
+    let (profile, from) = match args.profile {
         Some(name) if name == "v3" => {
             let first = Run {
                 profile: Profile::Swarm,
@@ -379,7 +291,7 @@ fn run_sweep(
         progress.clear();
         let _ = writeln!(io::stderr(), "{failure}\n");
     };
-    let totals = sweep(profile, from, seeds, fail_fast, failed, |totals| {
+    let totals = sweep(profile, from, seeds, args.fail_fast, failed, |totals| {
         progress.update(totals);
     });
     progress.clear();
@@ -410,7 +322,20 @@ fn run_sweep(
     Ok(totals.failed == 0 && totals.tally.is_decided() && missing.is_empty())
 }
 
-fn exhaust(out: &mut impl Write, bounds: &Bounds) -> io::Result<bool> {
+fn exhaust(out: &mut impl Write, args: ExhaustArgs) -> io::Result<bool> {
+    let mut bounds = Bounds::from(Budget {
+        elections: args.elections,
+        lapses: args.lapses,
+        crashes: args.crashes,
+        slow: args.slow,
+        snapshots: args.snapshots,
+        late: args.late,
+        operations: args.operations,
+        batch: args.batch.get(),
+        states: args.states,
+    });
+    (bounds.heartbeats, bounds.learners) = (args.heartbeats, args.learners.into());
+    bounds.pipeline = args.pipeline;
     writeln!(out, "{bounds}")?;
     let start = Instant::now();
     let report = search_within(bounds.clone());
