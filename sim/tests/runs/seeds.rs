@@ -4,7 +4,6 @@
 
 use std::env;
 use std::process::Command;
-use std::sync::Mutex;
 
 use quorate_sim::check::{determinism, ttl};
 use quorate_sim::faults::kind::Fault;
@@ -15,7 +14,7 @@ use quorate_sim::search::sweep::default_run;
 use quorate_sim::trace::coverage::{Marks, Reach};
 use quorate_sim::trace::timeline::Span;
 
-use crate::support::{check_deterministic, check_passed, for_each_run};
+use crate::support::{check_deterministic, check_passed, check_run, for_each_run};
 
 /// Runs a seed, then replays its plan with the checks off and compares the traces.
 fn check_replay(name: Run) -> Result<Report, String> {
@@ -29,6 +28,14 @@ fn check_replay(name: Run) -> Result<Report, String> {
     determinism::check_hashes_equal(report.hash, replayed.hash)
         .map_err(|error| format!("{name}: {error}"))?;
     Ok(report)
+}
+
+fn marks_of(runs: &[Run], check: fn(Run) -> Result<Report, String>) -> Marks {
+    let mut all = Marks::default();
+    for marks in for_each_run(runs, |name| Ok(check(name)?.marks)) {
+        all.merge(&marks);
+    }
+    all
 }
 
 fn swarm(seeds: std::ops::Range<u64>) -> Vec<Run> {
@@ -58,11 +65,7 @@ fn every_profile_passes() {
     let runs: Vec<Run> = focused_profiles
         .flat_map(|profile| (0..3).map(move |seed| Run { profile, seed }))
         .collect();
-    for_each_run(&runs, |name| {
-        check_passed(&run(name, Instrumentation::default()), |instrumentation| {
-            run(name, instrumentation)
-        })
-    });
+    for_each_run(&runs, |name| check_run(name).map(drop));
 }
 
 /// With no intact copy left, members may refuse to start, but never return wrong data.
@@ -71,16 +74,7 @@ fn every_profile_passes() {
 fn beyond_the_fault_model_a_cluster_stops_instead_of_returning_wrong_data() {
     let profile = Profile::Beyond;
     let runs: Vec<Run> = (1..=60).map(|seed| Run { profile, seed }).collect();
-    let marks = Mutex::new(Marks::default());
-    for_each_run(&runs, |name| {
-        let report = run(name, Instrumentation::default());
-        marks
-            .lock()
-            .expect("the lock is not poisoned")
-            .merge(&report.marks);
-        check_passed(&report, |instrumentation| run(name, instrumentation))
-    });
-    let marks = marks.into_inner().expect("the lock is not poisoned");
+    let marks = marks_of(&runs, check_run);
     assert_eq!(marks.missing(Reach::Beyond), [] as [&str; 0]);
 }
 
@@ -98,22 +92,7 @@ fn churn_passes_and_replays_from_its_plan_with_checks_off() {
 fn mixed_v2_and_v3_runs_pass_and_reach_every_v3_mark() {
     let runs: Vec<Run> = (0..75).map(|seed| default_run(seed).with_v3()).collect();
     assert_eq!(runs[3].to_string(), "v3-churn:3");
-    let marks = Mutex::new(Marks::default());
-    for_each_run(&runs, |name| {
-        let report = check_replay(name)?;
-        marks
-            .lock()
-            .expect("the lock is not poisoned")
-            .merge(&report.marks);
-        Ok(())
-    });
-    assert_eq!(
-        marks
-            .into_inner()
-            .expect("the lock is not poisoned")
-            .missing_v3(),
-        [] as [&str; 0]
-    );
+    assert_eq!(marks_of(&runs, check_replay).missing_v3(), [] as [&str; 0]);
 }
 
 /// Checks that `program`, a simulator, gives `name` the same trace hash as this process does.

@@ -1,7 +1,7 @@
 //! Checks of whole runs, which `../long` uses too.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
 use std::thread;
 
 use quorate_sim::check::determinism;
@@ -9,32 +9,32 @@ use quorate_sim::options::Run;
 use quorate_sim::run::{Instrumentation, Report, run};
 use quorate_sim::search::sweep::with_last_events;
 
-/// Runs `check` for all `runs` in parallel, and fails with all its errors.
-pub(crate) fn for_each_run(runs: &[Run], check: impl Fn(Run) -> Result<(), String> + Sync) {
+/// Runs `check` for all `runs` in parallel. Returns its results, or fails with all its errors.
+pub(crate) fn for_each_run<T: Send>(
+    runs: &[Run],
+    check: impl Fn(Run) -> Result<T, String> + Sync,
+) -> Vec<T> {
     let next = AtomicUsize::new(0);
-    let failures = Mutex::new(Vec::new());
+    let (sender, receiver) = mpsc::channel();
     let threads = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(&run) = runs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if let Err(failure) = check(run) {
-                        failures
-                            .lock()
-                            .expect("the lock is not poisoned")
-                            .push(failure);
-                    }
+                    sender.send(check(run)).expect("the receiver exists");
                 }
             });
         }
     });
-    let failures = failures.into_inner().expect("the lock is not poisoned");
+    let results = Vec::from_iter(receiver.try_iter());
+    let failures = Vec::from_iter(results.iter().filter_map(|it| it.as_ref().err().cloned()));
     assert!(
         failures.is_empty(),
         "{} failed:\n{}",
         failures.len(),
         failures.join("\n\n")
     );
+    results.into_iter().flatten().collect()
 }
 
 /// Fails if the run has a violation. `rerun` repeats the run, to add its last events to the error.
@@ -48,10 +48,15 @@ pub(crate) fn check_passed(
     }
 }
 
+pub(crate) fn check_run(name: Run) -> Result<Report, String> {
+    let report = run(name, Instrumentation::default());
+    check_passed(&report, |instrumentation| run(name, instrumentation))?;
+    Ok(report)
+}
+
 /// Checks that a run passes, and has the same hash when repeated (X1) with the checks off (X5).
 pub(crate) fn check_deterministic(name: Run) -> Result<(), String> {
-    let first = run(name, Instrumentation::default());
-    check_passed(&first, |instrumentation| run(name, instrumentation))?;
+    let first = check_run(name)?;
     let unchecked = Instrumentation {
         checks: false,
         ..Instrumentation::default()

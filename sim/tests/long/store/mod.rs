@@ -134,7 +134,7 @@ struct Harness {
 
 impl Harness {
     fn new() -> Self {
-        let mut store = Store::new();
+        let store = Store::new();
         let watches = Watches::new(WATCHES_MAX, SCAN_MAX, COLD_SLICES_MAX, &store);
         let mut harness = Self {
             expected: Expected::default(),
@@ -145,11 +145,10 @@ impl Harness {
             requested_slices: Vec::new(),
             slice_reads_fail: false,
             watches,
-            store: store.clone(),
+            store,
         };
-        let changes = store.take_changes();
+        let changes = harness.store.take_changes();
         harness.write(&changes);
-        harness.store = store;
         harness
     }
 
@@ -378,20 +377,16 @@ impl Harness {
                             resume < oldest,
                             "{watch} is cleared only if history lacks its events"
                         );
-                        assert_eq!(
-                            watcher.received, expected,
-                            "{watch} must resume after its last event"
-                        );
                     }
-                    EndReason::HistoryLost => {
-                        assert!(self.slice_reads_fail);
-                        assert_eq!(
-                            watcher.received, expected,
-                            "{watch} must resume after its last event"
-                        );
-                    }
+                    EndReason::HistoryLost => assert!(self.slice_reads_fail),
                     EndReason::Busy => assert!(self.watchers.len() >= WATCHES_MAX),
                     EndReason::Stopping => panic!("this test never shuts down"),
+                }
+                if reason != EndReason::Busy {
+                    assert_eq!(
+                        watcher.received, expected,
+                        "{watch} must resume after its last event"
+                    );
                 }
             }
             WatchOutput::ReadHistory { slice } => {
@@ -430,15 +425,10 @@ enum RemovalEntry {
 }
 
 fn removal_entry() -> impl Strategy<Value = RemovalEntry> {
-    let delete_tree = (command(), names()).prop_map(|(command, name)| {
-        let path = Path::root().child(name.as_bytes());
-        Command {
-            operation: Operation::Delete(Delete {
-                path,
-                scope: Scope::Tree,
-            }),
-            ..command
-        }
+    let delete_tree = (command(), names()).prop_map(|(mut command, name)| {
+        let (path, scope) = (Path::root().child(name.as_bytes()), Scope::Tree);
+        command.operation = Operation::Delete(Delete { path, scope });
+        command
     });
     prop_oneof![
         8 => command().prop_map(RemovalEntry::Command),
