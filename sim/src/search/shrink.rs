@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::env::clock::Time;
 use crate::faults::id::FaultId;
 use crate::faults::kind::Fault;
-use crate::faults::schedule::index_after_removal;
+use crate::faults::schedule::{Place, index_after_removal};
 use crate::options::{Options, longest_election};
 use crate::plan::{End, LEADER_KILL, Parameters, Plan, PlannedOperation};
 use crate::run::{Failure, Instrumentation, Report, run_and_record, run_plan_and_record};
@@ -39,8 +39,6 @@ pub struct Shrink {
 
 /// As the `parts` of `remove_ranges`, makes it halve its pieces down to one item.
 const DOWN_TO_SINGLE_ITEMS: usize = usize::MAX;
-
-type Candidates = Vec<Plan>;
 
 type FailingRun = (Plan, Failure);
 
@@ -152,8 +150,7 @@ impl Shrink {
             let found = self.first_failing(&candidates, |options| {
                 let (plan, _) =
                     self.same_failure(run_and_record(options.clone(), self.instrumentation))?;
-                let is_shorter = plan.operations.len() < length;
-                if !is_shorter {
+                if plan.operations.len() >= length {
                     return None;
                 }
                 self.same_failure(run_plan_and_record(&plan, self.instrumentation))
@@ -169,7 +166,7 @@ impl Shrink {
     }
 
     /// Adopts the first candidate that fails, as it actually ran, and returns its index.
-    fn adopt_first_failing(&mut self, candidates: Candidates) -> Option<usize> {
+    fn adopt_first_failing(&mut self, candidates: Vec<Plan>) -> Option<usize> {
         let found = self.first_failing(&candidates, |plan| {
             let hash = xxh3_128(plan.to_string().as_bytes());
             let rejected = || {
@@ -274,8 +271,7 @@ impl Shrink {
                 (crash.fault, crash.count) = (Fault::CRASH, count);
                 plan
             });
-            let candidates: Candidates = candidates.collect();
-            if self.adopt_first_failing(candidates).is_none() {
+            if self.adopt_first_failing(candidates.collect()).is_none() {
                 return;
             }
         }
@@ -300,14 +296,12 @@ impl Shrink {
                     .filter(move |it| *it < count)
                     .map(move |it| (index, counter_kind + it))
             });
-            let candidates: Candidates = counts
-                .map(|(index, count)| {
-                    let mut plan = self.plan.clone();
-                    plan.faults[index].fault.count = count;
-                    plan
-                })
-                .collect();
-            if self.adopt_first_failing(candidates).is_none() {
+            let candidates = counts.map(|(index, count)| {
+                let mut plan = self.plan.clone();
+                plan.faults[index].fault.count = count;
+                plan
+            });
+            if self.adopt_first_failing(candidates.collect()).is_none() {
                 return;
             }
         }
@@ -316,11 +310,10 @@ impl Shrink {
     fn remove_nodes(&mut self) {
         while self.plan.knobs.members > 1 {
             let node_indexes = 0..self.plan.knobs.members;
-            let candidates: Candidates = node_indexes
+            let candidates = node_indexes
                 .rev()
-                .map(|node_index| without_node(&self.plan, node_index))
-                .collect();
-            if self.adopt_first_failing(candidates).is_none() {
+                .map(|node_index| without_node(&self.plan, node_index));
+            if self.adopt_first_failing(candidates.collect()).is_none() {
                 return;
             }
         }
@@ -396,16 +389,12 @@ impl Shrink {
                         (end > n * piece).then(|| (end - n * piece).saturating_sub(piece))
                     })
                     .collect();
-                let candidates: Candidates = starts
-                    .iter()
-                    .enumerate()
-                    .map(|(n, &start)| {
-                        let mut plan = self.plan.clone();
-                        drain(&mut plan, start..end - n * piece);
-                        plan
-                    })
-                    .collect();
-                end = match self.adopt_first_failing(candidates) {
+                let candidates = starts.iter().enumerate().map(|(n, &start)| {
+                    let mut plan = self.plan.clone();
+                    drain(&mut plan, start..end - n * piece);
+                    plan
+                });
+                end = match self.adopt_first_failing(candidates.collect()) {
                     Some(index) => starts[index].min(len(&self.plan)),
                     None => starts.last().copied().unwrap_or(0),
                 };
@@ -532,19 +521,10 @@ fn cut_out(plan: &mut Plan, from: Time, to: Time) {
 fn without_node(plan: &Plan, removed: usize) -> Plan {
     let mut plan = plan.clone();
     plan.knobs.members -= 1;
-    plan.faults = plan
-        .faults
-        .into_iter()
-        .filter_map(|mut planned| {
-            planned.fault.place = planned.fault.place.without(removed)?;
-            Some(planned)
-        })
-        .collect();
-    plan.added_faults.retain_mut(|(_, it)| {
-        let place = it.place.without(removed);
-        it.place = place.unwrap_or(it.place);
-        place.is_some()
-    });
+    let renumber = |place: &mut Place| place.without(removed).map(|new| *place = new).is_some();
+    plan.faults.retain_mut(|it| renumber(&mut it.fault.place));
+    plan.added_faults
+        .retain_mut(|(_, it)| renumber(&mut it.place));
     for operation in &mut plan.operations {
         let node_index = &mut operation.wanted.seat;
         *node_index = index_after_removal(*node_index, removed).unwrap_or_default();

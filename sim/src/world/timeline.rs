@@ -69,21 +69,19 @@ impl Recorder<'_> {
 
     /// Records the message that a checker has rejected, which the diagram would otherwise lack.
     fn record_unsent_message(&mut self) {
-        let outgoing_message = self
-            .timeline
-            .recording()
-            .and_then(|recording| recording.outgoing.take());
-        let Some((from, to, unsent)) = outgoing_message else {
+        let Some(recording) = self.timeline.recording() else {
+            return;
+        };
+        let Some((from, to, unsent)) = recording.outgoing.take() else {
             return;
         };
         let (kind, packet) = (kind_of(&unsent.body), encode_message(&unsent).into());
-        if let (Some(to), Some(recording)) = (self.nodes.index_of(to), self.timeline.recording())
+        if let Some(to) = self.nodes.index_of(to)
             && let Some(message) = message_item(from, to, kind, &packet, recording.now)
         {
-            let (step, loss_reason) = (recording.step, "about to be sent".to_owned());
             recording.record_message(Message {
-                step,
-                fate: loss_reason,
+                step: recording.step,
+                fate: "about to be sent".to_owned(),
                 ..message
             });
         }
@@ -141,14 +139,6 @@ impl Recorder<'_> {
         packet: &Packet,
         is_lost: bool,
     ) {
-        if !self.timeline.is_on() {
-            return;
-        }
-        let cut = self.network.blocking_fault(self.ctx.now, from, to, kind);
-        let (sent, overflows_now) = (
-            self.ctx.now,
-            self.ctx.faults.counters.of(Fault::QUEUE_OVERFLOW),
-        );
         let Some(recording) = self.timeline.recording() else {
             return;
         };
@@ -157,18 +147,19 @@ impl Recorder<'_> {
         if !is_lost {
             return;
         }
+        let cut = self.network.blocking_fault(self.ctx.now, from, to, kind);
         // The network does not say why it dropped the packet, so infer that from its counter.
+        let overflows_now = self.ctx.faults.counters.of(Fault::QUEUE_OVERFLOW);
         let overflows_before = std::mem::replace(&mut recording.overflows, overflows_now);
         let cause = if overflows_before < overflows_now {
             Fault::QUEUE_OVERFLOW
         } else {
             Fault::MESSAGE_LOSS
         };
-        if let Some(message) = message_item(from, to, kind, packet, sent) {
-            let (step, loss_reason) = (recording.step, cut.unwrap_or(cause).to_string());
+        if let Some(message) = message_item(from, to, kind, packet, self.ctx.now) {
             recording.record_message(Message {
-                step,
-                fate: loss_reason,
+                step: recording.step,
+                fate: cut.unwrap_or(cause).to_string(),
                 ..message
             });
         }
@@ -204,10 +195,9 @@ impl Recorder<'_> {
         if let Some(recording) = self.timeline.recording()
             && let Some(message) = message_item(from, to, kind, packet, sent)
         {
-            let (arrived, step) = (Some(recording.now), recording.step);
             recording.record_message(Message {
-                arrived,
-                step,
+                arrived: Some(recording.now),
+                step: recording.step,
                 fate: loss_reason,
                 ..message
             });
@@ -543,12 +533,11 @@ fn describe_cut(cut: &Cut, node_index: usize, node_count: usize) -> Option<Strin
 fn message_item(
     from: usize,
     to: usize,
-    packet_kind: u8,
+    mut kind: u8,
     packet: &Packet,
     sent: Time,
 ) -> Option<Message> {
     let message = decode_message(packet).ok()?;
-    let mut kind = packet_kind;
     let mut text = message.body.to_string();
     let indexes = match &message.body {
         MessageBody::Append { entries, .. } => match (entries.first(), entries.last()) {

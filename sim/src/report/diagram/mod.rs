@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::env::clock::{Time, nanos};
@@ -61,32 +62,29 @@ fn data(options: &Options, report: &Report, replay: &str) -> String {
         Timeline::Off => &empty,
         Timeline::On(recording) => recording,
     };
-    json.field("run", &json!(report.run.to_string()));
-    json.field("replay", &json!(replay));
-    json.field("header", &json!(options.to_string()));
-    json.field("members", &json!(options.nodes()));
+    json.field("run", report.run.to_string());
+    json.field("replay", replay);
+    json.field("header", options.to_string());
+    json.field("members", options.nodes());
     let ids: Vec<_> = node_ids(options)
         .iter()
         .map(|id| id.0.to_string())
         .collect();
-    json.field("ids", &json!(ids));
-    json.field("clients", &json!(options.clients));
-    json.field(
-        "unit",
-        &json!(nanos(options.election_timeout_max()) / 1_000),
-    );
+    json.field("ids", ids);
+    json.field("clients", options.clients);
+    json.field("unit", nanos(options.election_timeout_max()) / 1_000);
     json.field(
         "heartbeat",
-        &json!(nanos(options.config.heartbeat_interval) / 1_000),
+        nanos(options.config.heartbeat_interval) / 1_000,
     );
-    json.field("end", &json!(micros(recording.now)));
-    json.field("from", &json!(micros(recording.span.from)));
-    json.field("steps", &json!(report.steps));
-    json.field("failure", &failure(report, recording));
-    json.field("counters", &json!(report.counters.to_string()));
+    json.field("end", micros(recording.now));
+    json.field("from", micros(recording.span.from));
+    json.field("steps", report.steps);
+    json.field("failure", failure(report, recording));
+    json.field("counters", report.counters.to_string());
     let faults = kinds().map(|kind| (kind.fault.to_string(), json!(kind.what)));
-    json.field("faults", &Value::Object(faults.collect()));
-    json.field("kinds", &json!(MESSAGE_KINDS));
+    json.field("faults", Value::Object(faults.collect()));
+    json.field("kinds", MESSAGE_KINDS);
     json.ring("messages", &recording.messages, message_json);
     json.ring("standings", &recording.standings, role_json);
     json.ring("progress", &recording.progress, log_indexes_json);
@@ -157,9 +155,9 @@ impl StringTable {
 }
 
 impl JsonWriter {
-    fn field(&mut self, name: &str, value: &Value) {
+    fn field(&mut self, name: &str, value: impl Serialize) {
         self.out.push(if self.out.is_empty() { '{' } else { ',' });
-        self.out.push_str(&format!("\n\"{name}\":{value}"));
+        self.out.push_str(&format!("\n\"{name}\":{}", json!(value)));
     }
 
     fn list<T>(
@@ -180,12 +178,12 @@ impl JsonWriter {
 
     fn ring<T>(&mut self, name: &str, ring: &Ring<T>, to_json: fn(&mut StringTable, &T) -> Value) {
         self.list(name, ring.iter(), to_json);
-        self.field(&format!("{name}_dropped"), &json!(ring.dropped()));
+        self.field(&format!("{name}_dropped"), ring.dropped());
     }
 
     fn end(mut self) -> String {
         let strings = json!(self.strings.list);
-        self.field("words", &strings);
+        self.field("words", strings);
         self.out.push_str("\n}");
         self.out.replace('<', "\\u003c")
     }

@@ -172,12 +172,11 @@ impl Recording {
         index: u64,
     ) {
         if self.is_in_span() {
-            let (at, step) = (self.now, self.step);
             self.notices.push(Notice {
                 client,
                 seat: node_index,
-                at,
-                step,
+                at: self.now,
+                step: self.step,
                 text,
                 index,
             });
@@ -190,12 +189,11 @@ impl Recording {
         node_index: Option<usize>,
         text: String,
     ) {
-        let (at, step) = (self.now, self.step);
         self.marks.push(Mark {
             sign: kind,
             seat: node_index,
-            at,
-            step,
+            at: self.now,
+            step: self.step,
             text,
         });
     }
@@ -207,7 +205,6 @@ impl Recording {
         state: Standing,
         reason: impl FnOnce() -> String,
     ) {
-        let (at, step) = (self.now, self.step);
         let (last, _) = self
             .last_states
             .entry(node_index)
@@ -218,8 +215,8 @@ impl Recording {
         *last = state;
         self.standings.push(Change {
             seat: node_index,
-            at,
-            step,
+            at: self.now,
+            step: self.step,
             now: state,
             why: reason(),
         });
@@ -236,7 +233,6 @@ impl Recording {
 
     /// Records a node's log indexes. `reason` describes any truncation.
     pub(crate) fn record_progress(&mut self, node_index: usize, indexes: Progress, reason: String) {
-        let (at, step) = (self.now, self.step);
         if let Some((_, previous)) = self.last_states.get_mut(&node_index)
             && *previous != indexes
         {
@@ -244,8 +240,8 @@ impl Recording {
             if self.now >= self.span.from {
                 self.progress.push(Change {
                     seat: node_index,
-                    at,
-                    step,
+                    at: self.now,
+                    step: self.step,
                     now: indexes,
                     why: reason,
                 });
@@ -262,13 +258,12 @@ impl Recording {
         text: String,
         indexes: (u64, u64),
     ) {
-        let (from, step) = (self.now, self.step);
         let disk_job = Writing {
             seat: node_index,
             job,
-            from,
+            from: self.now,
             to: None,
-            step,
+            step: self.step,
             ended: 0,
             text,
             indexes,
@@ -308,15 +303,9 @@ impl Recording {
         is_durable: bool,
     ) {
         let keys = (node_index, job, 0)..=(node_index, job, number);
-        let finished: Vec<_> = self
-            .open_jobs
-            .range(keys)
-            .map(|(&number, _)| number)
-            .collect();
-        for number in finished {
-            if let Some(disk_job) = self.open_jobs.remove(&number) {
-                self.finish_job(disk_job, is_durable);
-            }
+        while let Some((&key, _)) = self.open_jobs.range(keys.clone()).next() {
+            let disk_job = self.open_jobs.remove(&key).expect("just found");
+            self.finish_job(disk_job, is_durable);
         }
     }
 
@@ -337,23 +326,16 @@ impl Recording {
 
     pub(crate) fn set_active_faults(&mut self, active: Vec<ActiveFault>) {
         let mut ended = std::mem::take(&mut self.open_fault_intervals);
-        for ActiveFault {
-            fault,
-            node_index,
-            since,
-            until,
-            text,
-        } in active
-        {
-            let key = (fault, node_index, since);
+        for fault in active {
+            let key = (fault.fault, fault.node_index, fault.since);
             let mut interval = ended.remove(&key).unwrap_or(Band {
-                seat: node_index,
-                fault,
+                seat: fault.node_index,
+                fault: fault.fault,
                 from: self.now,
-                to: until,
-                text,
+                to: fault.until,
+                text: fault.text,
             });
-            interval.to = until;
+            interval.to = fault.until;
             self.open_fault_intervals.insert(key, interval);
         }
         for (_, mut interval) in ended {
@@ -364,30 +346,22 @@ impl Recording {
 
     pub(crate) fn set_transfers(&mut self, in_progress: Vec<ActiveTransfer>) {
         let mut finished = std::mem::take(&mut self.open_transfers);
-        for ActiveTransfer {
-            number,
-            from,
-            to,
-            arrived,
-            text,
-        } in in_progress
-        {
-            let (begun, step) = (self.now, self.step);
-            let mut transfer = finished.remove(&number).unwrap_or(Transfer {
-                from,
-                to,
-                begun,
+        for active in in_progress {
+            let mut transfer = finished.remove(&active.number).unwrap_or(Transfer {
+                from: active.from,
+                to: active.to,
+                begun: self.now,
                 ended: None,
-                step,
+                step: self.step,
                 arrived: false,
                 text: String::new(),
             });
-            transfer.text = text;
-            if arrived && !transfer.arrived {
+            transfer.text = active.text;
+            if active.arrived && !transfer.arrived {
                 (transfer.arrived, transfer.ended) = (true, Some(self.now));
                 transfer.step = self.step;
             }
-            self.open_transfers.insert(number, transfer);
+            self.open_transfers.insert(active.number, transfer);
         }
         for (_, mut transfer) in finished {
             if !transfer.arrived {
@@ -405,15 +379,14 @@ impl Recording {
         number: u64,
         describe: impl FnOnce() -> (String, String, bool),
     ) {
-        let (begun, step) = (self.now, self.step);
         self.operations.entry(number).or_insert_with(|| {
             let (description, key, writes) = describe();
             Operation {
                 client,
                 number,
-                begun,
+                begun: self.now,
                 over: None,
-                step,
+                step: self.step,
                 writes,
                 asked: description,
                 key,
@@ -427,9 +400,8 @@ impl Recording {
     }
 
     pub(crate) fn operation(&mut self, number: u64) -> Option<&mut Operation> {
-        let step = self.step;
         let operation = self.operations.get_mut(&number)?;
-        operation.step = step;
+        operation.step = self.step;
         Some(operation)
     }
 
