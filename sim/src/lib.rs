@@ -92,6 +92,7 @@ pub mod check;
 mod compat;
 pub mod env;
 pub mod faults;
+mod make;
 pub mod marks;
 pub mod options;
 pub mod plan;

@@ -139,7 +139,6 @@ impl Draw {
         Duration::from_nanos(self.between(nanos(min), nanos(max)))
     }
 
-    /// A duration around `mean`, distributed like [`Self::skewed`].
     pub(crate) fn duration_around(&mut self, mean: Duration) -> Duration {
         Duration::from_nanos(self.skewed(nanos(mean)))
     }

@@ -73,7 +73,6 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// Reads the keys from `endpoints`, replays events on `replayers`, and checks both histories.
     fn verify(&self, endpoints: &[SocketAddr], replayers: &[SocketAddr]) -> Result<Vec<Violation>> {
         let violations = [
             self.v2.verify(endpoints)?,

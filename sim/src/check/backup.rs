@@ -7,9 +7,7 @@ use quorate_core::raft::Entry;
 use quorate_core::replica::{Input, Output, ReplyBody};
 use quorate_core::store::backup::{self, RESTORED_AT, Record};
 use quorate_core::store::v3::Reply;
-use quorate_core::store::{
-    Command, Content, HistoryLost, Operation, Path, Put, Snapshot, Store, Tree, When,
-};
+use quorate_core::store::{Content, HistoryLost, Path, Snapshot, Store, Tree, When};
 use quorate_core::{
     BootstrapRecord, ClusterTime, DiskId, HardState, Index, Instant, MemberIdentity, Policy,
     RecoveredState, Replica, RequestId, WriteSeq,
@@ -17,6 +15,7 @@ use quorate_core::{
 
 use super::model::Found;
 use super::{Checks, Verdict, Violation, ensure};
+use crate::make;
 use crate::marks::CoverageMark;
 
 /// The documented minimum by which a forced recovery raises the v2 index and the v3 revision.
@@ -266,17 +265,9 @@ fn check_first_write(node_index: usize, store: Store, checks: &Checks) -> Verdic
     let mut replica = Replica::with_cluster(config.clone(), recovered, options, Instant::default());
     let now = Instant::default() + 2 * config.election_timeout;
     replica.handle_input(now, Input::SetPolicy(Policy::production(config, 0)));
-    let operation = Operation::Put(Put {
-        path: Path::root().child(b"restored"),
-        content: Content::Value("yes".into()),
-        when: When::Missing,
-        ttl: None,
-    });
-    let command = Command {
-        client: None,
-        admitted: None,
-        operation,
-    };
+    let content = Content::Value("yes".into());
+    let operation = make::put(make::path("/restored"), content, When::Missing, None);
+    let command = make::command(operation);
     replica.handle_input(
         now,
         Input::Propose {

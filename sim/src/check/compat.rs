@@ -6,7 +6,6 @@ use quorate_core::Replica;
 use super::Checks;
 use crate::env::clock::Time;
 
-/// Former submodules of `check`.
 pub(crate) mod checkers {
     pub use crate::check::integrity as spoiled;
 

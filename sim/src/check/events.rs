@@ -220,13 +220,15 @@ pub use self::check_subtree_removed as gone_with;
 mod tests {
     use std::time::Duration;
 
-    use quorate_core::store::{Append, Audience, Content, Lease, NodeState, When};
-    use quorate_core::{ChangeId, LeaseId, V2Index};
+    use quorate_core::store::{Audience, Content, When};
+    use quorate_core::{ChangeId, V2Index};
 
     use super::*;
+    use crate::check::model::weight;
     use crate::check::testing::{
         append_to, change_id, command_payload, id_of, path_of, put_content,
     };
+    use crate::make;
 
     #[derive(Default)]
     struct Fixture {
@@ -272,12 +274,7 @@ mod tests {
                     revision: V2Index(revision),
                     sub: u32::try_from(index - revision).expect("an entry has few events"),
                 },
-                at: stamp,
-                action: change.action,
-                audience: Audience::Everyone,
-                path: change.path.clone(),
-                node: node_state(&change.node),
-                previous: change.previous.as_ref().map(node_state),
+                ..weight::event(change, stamp)
             }
         }
 
@@ -292,20 +289,6 @@ mod tests {
                 let event = self.expected_event(index);
                 assert_eq!(self.check_event(0, &event, index), Ok(()));
             }
-        }
-    }
-
-    fn node_state(node: &crate::check::model::Node) -> NodeState {
-        let id = change_id;
-        NodeState {
-            value: node.value.clone(),
-            created: id(node.created),
-            modified: id(node.modified),
-            lease: node.lease.map(|lease| Lease {
-                id: LeaseId::PRIVATE,
-                granted: lease.granted,
-                deadline: lease.deadline,
-            }),
         }
     }
 
@@ -349,12 +332,7 @@ mod tests {
     fn l8_an_in_order_key_is_named_after_its_index() {
         let mut fixture = Fixture::default();
         for stamp in [5, 6] {
-            let append = Append {
-                directory: path_of("/d"),
-                value: Some("v".into()),
-                ttl: None,
-            };
-            fixture.execute(stamp, Operation::Append(append));
+            fixture.execute(stamp, make::append(path_of("/d"), Some("v".into()), None));
         }
         fixture.check_expected_events(1..=1);
         for wrong in ["00000000000000000001", "00000000000000000003", "2"] {

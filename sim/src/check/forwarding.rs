@@ -279,17 +279,14 @@ pub use self::{MEMBER_SESSION_MIN as DRAWN, member_request_id as drawn};
 mod tests {
     use std::sync::Arc;
 
-    use quorate_core::store::{Append, Operation, Path};
+    use quorate_core::store::Path;
 
     use super::*;
     use crate::check::testing::{self, command_with, id_of};
+    use crate::make;
 
     fn numbered(session: u64, sequence: u64, acked: u64) -> Arc<Command> {
-        let operation = Operation::Append(Append {
-            directory: Path::root(),
-            value: None,
-            ttl: None,
-        });
+        let operation = make::append(Path::root(), None, None);
         Arc::new(command_with(
             testing::numbered(session, sequence, acked),
             operation,

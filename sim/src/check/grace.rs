@@ -50,7 +50,6 @@ struct Outage {
     after: Index,
 }
 
-/// A grace period that a member must grant if it becomes leader.
 #[derive(Clone, Copy, Debug)]
 struct GracePeriod {
     outage: Outage,

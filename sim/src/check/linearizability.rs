@@ -482,8 +482,9 @@ mod tests {
     use super::super::forwarding::MEMBER_SESSION_MIN;
     use super::*;
     use crate::check::testing::{
-        append_to, change_id, command, command_with, id_of, log_id, numbered, path_of, put_content,
+        append_to, command, command_with, id_of, log_id, node_state, numbered, path_of, put_content,
     };
+    use crate::make;
 
     /// Operation 1 created `/a` at entry 1, and operation 2 failed to create it again at entry 2.
     struct Fixture {
@@ -500,15 +501,20 @@ mod tests {
                 model: Model::new(),
             };
             for operation in [1, 2] {
-                fixture.history.on_invoke(operation, create(operation));
-                fixture.submit(operation);
-                assert_eq!(fixture.commit(operation), Ok(()));
+                fixture.execute(operation, create_command(operation));
             }
             fixture
         }
 
         fn submit(&mut self, operation: u64) -> u64 {
             self.history.on_submit(&create_command(operation))
+        }
+
+        fn execute(&mut self, operation: u64, command: Command) {
+            let write = Invocation::Write(command.clone().into());
+            self.history.on_invoke(operation, write);
+            self.history.on_submit(&command);
+            assert_eq!(self.commit_command(command), Ok(()));
         }
 
         fn commit(&mut self, operation: u64) -> Verdict {
@@ -539,20 +545,15 @@ mod tests {
         fn read(&mut self, consistency: Consistency, index: u64, value: &str) -> Verdict {
             self.history.on_invoke(9, read_request(consistency));
             let path = path_of("/a");
-            let node = node(value);
+            let node = node_state(Some(value), 1);
             let children = Vec::new();
             let body = Body::Found(Tree {
                 path,
                 node,
                 children,
             });
-            self.respond(
-                9,
-                &Ok(Response {
-                    header: header(index),
-                    body,
-                }),
-            )
+            let header = header(index);
+            self.respond(9, &Ok(Response { header, body }))
         }
     }
 
@@ -583,21 +584,7 @@ mod tests {
     }
 
     fn read_request(consistency: Consistency) -> Invocation {
-        Invocation::Read(Query {
-            path: path_of("/a"),
-            recursive: false,
-            consistency,
-        })
-    }
-
-    fn node(value: &str) -> NodeState {
-        let id = change_id(1);
-        NodeState {
-            value: Some(value.into()),
-            created: id,
-            modified: id,
-            lease: None,
-        }
+        Invocation::Read(make::query(path_of("/a"), consistency))
     }
 
     fn creation(path: &str, node: NodeState) -> Body {
@@ -613,7 +600,7 @@ mod tests {
     }
 
     fn created(index: u64, value: &str) -> Result<Response, RequestError> {
-        let (header, body) = (header(index), creation("/a", node(value)));
+        let (header, body) = (header(index), creation("/a", node_state(Some(value), 1)));
         Ok(Response { header, body })
     }
 
@@ -643,19 +630,8 @@ mod tests {
         let verdict = |path: &str| {
             let mut fixture = Fixture::new();
             let mkdir = command(put_content(path, Content::Directory, When::Missing, None));
-            fixture
-                .history
-                .on_invoke(3, Invocation::Write(mkdir.clone().into()));
-            fixture.history.on_submit(&mkdir);
-            assert_eq!(fixture.commit_command(mkdir), Ok(()));
-            let id = change_id(2);
-            let directory = NodeState {
-                value: None,
-                created: id,
-                modified: id,
-                lease: None,
-            };
-            let body = creation("/d", directory);
+            fixture.execute(3, mkdir);
+            let body = creation("/d", node_state(None, 2));
             let mut header = header(3);
             header.revision = V2Index(2);
             fixture.respond(3, &Ok(Response { header, body }))
@@ -773,13 +749,8 @@ mod tests {
             command_with(numbered(7, sequence, acked), create_command(3).operation)
         };
         let mut fixture = Fixture::new();
-        for (operation, command) in [(3, numbered(2, 1)), (4, numbered(1, 0))] {
-            fixture
-                .history
-                .on_invoke(operation, Invocation::Write(command.clone().into()));
-            fixture.history.on_submit(&command);
-            assert_eq!(fixture.commit_command(command), Ok(()));
-        }
+        fixture.execute(3, numbered(2, 1));
+        fixture.execute(4, numbered(1, 0));
         assert_eq!(fixture.respond(4, &refused_at(4, Refusal::Expired)), Ok(()));
     }
 

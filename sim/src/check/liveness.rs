@@ -529,18 +529,15 @@ mod tests {
         assert_eq!(check_clean_shutdown(1, None, None), Ok(()));
         assert_eq!(id_of(&check_clean_shutdown(1, request, None)), "L3");
         assert_eq!(id_of(&check_clean_shutdown(1, None, watch)), "W5");
-        let result = check_full_disk_failover(1, false, seconds(6), TIMEOUT);
-        assert_eq!(result, Ok(()));
-        let result = check_full_disk_failover(1, true, seconds(7), TIMEOUT);
-        assert_eq!(result, Ok(()));
-        let result = check_full_disk_failover(1, false, seconds(7), TIMEOUT);
-        assert_eq!(id_of(&result), "V8");
-        let result = check_shutdown_time(1, false, seconds(4), TIMEOUT);
-        assert_eq!(result, Ok(()));
-        let result = check_shutdown_time(1, true, seconds(5), TIMEOUT);
-        assert_eq!(result, Ok(()));
-        let result = check_shutdown_time(1, false, seconds(5), TIMEOUT);
-        assert_eq!(id_of(&result), "V5");
+        let failover =
+            |is_done, waited| check_full_disk_failover(1, is_done, seconds(waited), TIMEOUT);
+        assert_eq!(failover(false, 6), Ok(()));
+        assert_eq!(failover(true, 7), Ok(()));
+        assert_eq!(id_of(&failover(false, 7)), "V8");
+        let shutdown = |is_done, waited| check_shutdown_time(1, is_done, seconds(waited), TIMEOUT);
+        assert_eq!(shutdown(false, 4), Ok(()));
+        assert_eq!(shutdown(true, 5), Ok(()));
+        assert_eq!(id_of(&shutdown(false, 5)), "V5");
     }
 
     #[test]

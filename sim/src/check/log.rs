@@ -609,17 +609,11 @@ mod tests {
             ..ordered
         };
         assert_eq!(id_of(&logs.observe_indexes(0, regressed)), "R9");
-        let mut logs = Logs::new(1);
-        let ahead = LogIndexes {
-            applied: Index(4),
-            ..ordered
-        };
-        assert_eq!(id_of(&logs.observe_indexes(0, ahead)), "R9");
-        let mut logs = Logs::new(1);
-        let purged = LogIndexes {
-            first: Index(3),
-            ..ordered
-        };
-        assert_eq!(id_of(&logs.observe_indexes(0, purged)), "R9");
+        let (mut ahead, mut purged) = (ordered, ordered);
+        ahead.applied = Index(4);
+        purged.first = Index(3);
+        for unordered in [ahead, purged] {
+            assert_eq!(id_of(&Logs::new(1).observe_indexes(0, unordered)), "R9");
+        }
     }
 }

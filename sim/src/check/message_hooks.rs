@@ -349,7 +349,7 @@ impl Checks {
 }
 
 fn observed_state(replica: &Replica) -> ObservedState {
-    let raft = replica.raft();
+    let (raft, queues) = (replica.raft(), replica.queues());
     ObservedState {
         hard_state: raft.hard_state(),
         role: raft.role(),
@@ -357,11 +357,7 @@ fn observed_state(replica: &Replica) -> ObservedState {
         last: raft.last(),
         committed: raft.committed(),
         matched: raft.matched(),
-        pending: (
-            raft.reads(),
-            replica.queues().writes,
-            replica.queues().reads,
-        ),
-        deadline: replica.deadline().map(|deadline| Instant(deadline.0)),
+        pending: (raft.reads(), queues.writes, queues.reads),
+        deadline: replica.deadline(),
     }
 }

@@ -70,8 +70,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_core::raft::{Configuration, Entry, Raft};
-use quorate_core::replica::Impairment;
-use quorate_core::replica::Input;
+use quorate_core::replica::{Impairment, Input};
 use quorate_core::{
     Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Term, V2Index,
 };

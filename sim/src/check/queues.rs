@@ -335,24 +335,22 @@ mod tests {
             uncommitted_bytes: 1_000,
             held: 2 * HELD_MESSAGES_MAX,
         };
-        let verdict = |queues: Queues| check_limits(0, queues, (0, 64), 2, &config());
-        assert_eq!(verdict(full), Ok(()));
-        assert_eq!(id_of(&verdict(Queues { writes: 4, ..full })), "B1");
-        let forwarded_bytes = full.forwarded_bytes + 1;
-        let over_forwarded = Queues {
-            forwarded_bytes,
-            ..full
+        let verdict = |change: fn(&mut Queues)| {
+            let mut queues = full;
+            change(&mut queues);
+            id_of(&check_limits(0, queues, (0, 64), 2, &config()))
         };
-        assert_eq!(id_of(&verdict(over_forwarded)), "B1");
-        assert_eq!(id_of(&verdict(Queues { reads: 5, ..full })), "B4");
-        assert_eq!(id_of(&verdict(Queues { watches: 6, ..full })), "B4");
-        let held = 2 * HELD_MESSAGES_MAX + 1;
-        assert_eq!(id_of(&verdict(Queues { held, ..full })), "B1");
+        assert_eq!(verdict(|_| {}), "holds");
+        assert_eq!(verdict(|it| it.writes += 1), "B1");
+        assert_eq!(verdict(|it| it.forwarded_bytes += 1), "B1");
+        assert_eq!(verdict(|it| it.reads += 1), "B4");
+        assert_eq!(verdict(|it| it.watches += 1), "B4");
+        assert_eq!(verdict(|it| it.held += 1), "B1");
+        assert_eq!(verdict(|it| it.uncommitted_bytes += 1), "B1");
         let heavy = Queues {
             uncommitted_bytes: 1_001,
             ..full
         };
-        assert_eq!(id_of(&verdict(heavy)), "B1");
         let with_sizes =
             |inherited_bytes, last| check_limits(0, heavy, (inherited_bytes, last), 2, &config());
         let result = with_sizes(1_001, 64);
@@ -370,27 +368,18 @@ mod tests {
 
     #[test]
     fn b1_a_write_is_refused_as_busy_only_at_a_limit() {
-        let queues = Queues {
-            writes: 2,
-            forwarded_bytes: 600,
-            ..Queues::default()
+        let is_refusable = |writes, forwarded_bytes, bytes| {
+            let queues = Queues {
+                writes,
+                forwarded_bytes,
+                ..Queues::default()
+            };
+            may_refuse(&queues, bytes, &config())
         };
-        let is_refusable = |queues: Queues, bytes| may_refuse(&queues, bytes, &config());
-        assert!(!is_refusable(queues, 400));
-        assert!(is_refusable(queues, 401));
-        assert!(is_refusable(
-            Queues {
-                writes: 3,
-                ..queues
-            },
-            1
-        ));
-        let forwarded_bytes = 0;
-        let alone = Queues {
-            forwarded_bytes,
-            ..queues
-        };
-        assert!(!is_refusable(alone, 9_000));
+        assert!(!is_refusable(2, 600, 400));
+        assert!(is_refusable(2, 600, 401));
+        assert!(is_refusable(3, 600, 1));
+        assert!(!is_refusable(2, 0, 9_000));
         assert_eq!(check_busy_write(0, false), Ok(()));
         assert_eq!(id_of(&check_busy_write(0, true)), "B1");
     }

@@ -392,7 +392,6 @@ impl States {
     }
 }
 
-/// E5: within one process, statistics never fall.
 fn check_stats_monotonic(
     node_index: usize,
     before: &OperationCounts,
@@ -501,16 +500,14 @@ pub use self::{RetainedHistory as Kept, StoreSummary as Shown};
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::ChangeId;
     use quorate_core::raft::Payload;
-    use quorate_core::store::{
-        Append, AuthEdit, ClientRequest, Command, NodeState, Operation, Path, Publish,
-    };
+    use quorate_core::store::{AuthEdit, ClientRequest, Command, Operation, Path, Publish};
 
     use super::*;
     use crate::check::testing::{
-        append_to, change_id, command_payload, command_with, id_of, log_id,
+        append_to, change_id, command_payload, command_with, id_of, log_id, node_state,
     };
+    use crate::make;
 
     fn summary(hash: u128, revision: u64) -> StoreSummary {
         StoreSummary {
@@ -544,16 +541,14 @@ mod tests {
     #[test]
     fn e1_e4_stores_at_one_index_are_equal() {
         let mut states = States::default();
-        let result = states.check_store(0, summary(7, 0), Origin::Log, &model());
-        assert_eq!(result, Ok(()));
-        let result = states.check_store(1, summary(7, 0), Origin::Disk, &model());
-        assert_eq!(result, Ok(()));
-        let result = states.check_store(1, summary(8, 0), Origin::Log, &model());
-        assert_eq!(id_of(&result), "E1");
-        let result = states.check_store(0, summary(8, 0), Origin::Disk, &model());
-        assert_eq!(id_of(&result), "E4");
-        let verdict = states.check_store(0, summary(8, 0), Origin::Snapshot, &model());
-        assert_eq!(id_of(&verdict), "R15");
+        let mut verdict = |node_index, hash, origin| {
+            id_of(&states.check_store(node_index, summary(hash, 0), origin, &model()))
+        };
+        assert_eq!(verdict(0, 7, Origin::Log), "holds");
+        assert_eq!(verdict(1, 7, Origin::Disk), "holds");
+        assert_eq!(verdict(1, 8, Origin::Log), "E1");
+        assert_eq!(verdict(0, 8, Origin::Disk), "E4");
+        assert_eq!(verdict(0, 8, Origin::Snapshot), "R15");
     }
 
     #[test]
@@ -682,11 +677,7 @@ mod tests {
         let mut model = model();
         model.apply(ClusterTime::ZERO, &configure(1));
         for name in [b"a", b"b", b"c"] {
-            let operation = Operation::Append(Append {
-                directory: Path::root().child(name),
-                value: None,
-                ttl: None,
-            });
+            let operation = make::append(Path::root().child(name), None, None);
             model.apply(ClusterTime::ZERO, &command_payload(operation));
         }
         model.apply(ClusterTime::ZERO, &configure(2));
@@ -702,13 +693,7 @@ mod tests {
             let command = command_with(Some(ClientRequest::Opaque(id.into())), operation);
             model.apply(ClusterTime::ZERO, &Payload::Command(command.into()));
         };
-        let append = || {
-            Operation::Append(Append {
-                directory: Path::root(),
-                value: Some("a value".into()),
-                ttl: None,
-            })
-        };
+        let append = || make::append(Path::root(), Some("a value".into()), None);
         let limit_bytes = |request_bytes_max| {
             Operation::Configure(Settings {
                 request_bytes_max,
@@ -716,15 +701,11 @@ mod tests {
             })
         };
         // The response to an append takes about 70 bytes, and any other about 12.
-        for (id, operation) in [
-            ("a", append()),
-            ("b", append()),
-            ("c", limit_bytes(100)),
-            ("d", limit_bytes(1_000)),
-            ("e", append()),
-        ] {
-            apply(id, operation);
-        }
+        apply("a", append());
+        apply("b", append());
+        apply("c", limit_bytes(100));
+        apply("d", limit_bytes(1_000));
+        apply("e", append());
         let verdict =
             |index, responses| States::check_response_count(0, Index(index), responses, &model);
         for (index, responses) in [(1, 0), (2, 1), (3, 2), (4, 2), (5, 3), (6, 4)] {
@@ -799,12 +780,7 @@ mod tests {
         assert_eq!(id_of(&result), "E5");
         let mut tree = Tree {
             path: Path::root(),
-            node: NodeState {
-                value: None,
-                created: ChangeId::ZERO,
-                modified: ChangeId::ZERO,
-                lease: None,
-            },
+            node: node_state(None, 0),
             children: Vec::new(),
         };
         let root = Path::root();

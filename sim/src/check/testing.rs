@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::store::{ClientRequest, Command, Content, Operation, Path, Put, When};
-use quorate_core::{
-    ChangeId, ClusterTime, HardState, Index, LogId, Term, V2Index, Write, WriteSeq,
-};
+use quorate_core::store::{ClientRequest, Content, NodeState, Operation, When};
+use quorate_core::{ClusterTime, HardState, Index, LogId, Term, Write, WriteSeq};
 
 use super::Verdict;
 use super::ledger::{Committed, Ledger};
+pub(super) use super::model::weight::change_id;
 use crate::env::clock::Time;
+use crate::make;
+pub(super) use crate::make::{command, command_with, path as path_of};
 
 /// The ID of the violated property, or "holds".
 pub(crate) fn id_of(verdict: &Verdict) -> &'static str {
@@ -24,35 +25,22 @@ pub(super) const fn log_id(term: u64, index: u64) -> LogId {
     }
 }
 
-pub(super) const fn change_id(index: u64) -> ChangeId {
-    ChangeId {
-        revision: V2Index(index),
-        sub: 0,
-    }
-}
-
-pub(super) fn path_of(text: &str) -> Path {
-    Path::new(text.as_bytes()).expect("a valid path")
-}
-
-pub(super) const fn command(operation: Operation) -> Command {
-    command_with(None, operation)
-}
-
-pub(super) const fn command_with(client: Option<ClientRequest>, operation: Operation) -> Command {
-    Command {
-        client,
-        admitted: None,
-        operation,
-    }
-}
-
 pub(super) const fn numbered(client: u64, sequence: u64, acked: u64) -> Option<ClientRequest> {
     Some(ClientRequest::Numbered {
         client,
         sequence,
         acked,
     })
+}
+
+/// A key, or a directory if it has no value, that was created at the v2 index `index`.
+pub(super) fn node_state(value: Option<&str>, index: u64) -> NodeState {
+    NodeState {
+        value: value.map(Into::into),
+        created: change_id(index),
+        modified: change_id(index),
+        lease: None,
+    }
 }
 
 pub(super) fn wal_write(term: u64, entries: &[Entry]) -> Write {
@@ -88,12 +76,7 @@ pub(super) fn put_content(
     when: When,
     ttl: Option<Duration>,
 ) -> Operation {
-    Operation::Put(Put {
-        path: path_of(path),
-        content,
-        when,
-        ttl,
-    })
+    make::put(path_of(path), content, when, ttl)
 }
 
 pub(super) fn append_to(ledger: &mut Ledger, stamp: ClusterTime, payload: Payload) {

@@ -591,11 +591,11 @@ pub use self::{
 #[cfg(test)]
 mod tests {
     use quorate_core::raft::Payload;
-    use quorate_core::store::{Lease as StoreLease, NodeState};
-    use quorate_core::{ChangeId, LeaseId, Term};
+    use quorate_core::store::Lease as StoreLease;
+    use quorate_core::{LeaseId, Term};
 
     use super::*;
-    use crate::check::testing::{change_id, command_payload, id_of, log_id, set};
+    use crate::check::testing::{change_id, command_payload, id_of, log_id, node_state, set};
 
     fn committed(index: u64, stamp: u64, stamped: u64, at: u64) -> Committed {
         Committed {
@@ -751,18 +751,14 @@ mod tests {
             clock: ClusterTime(100),
             slack: Duration::from_nanos(10),
         };
-        let result = check_not_overdue(&model_with_ttl(200), Time(1_110), healthy);
-        assert_eq!(result, Ok(()));
-        let result = check_not_overdue(&model_with_ttl(200), Time(1_112), healthy);
-        assert_eq!(id_of(&result), "T2");
+        let model = model_with_ttl(200);
+        let overdue = |now| id_of(&check_not_overdue(&model, Time(now), healthy));
+        assert_eq!([1_110, 1_112].map(overdue), ["holds", "T2"]);
         let mut ledger = Ledger::default();
         ledger.push(committed(1, 0, 0, 0));
-        let result =
-            check_expiry_under_churn(&model_with_ttl(200), &ledger, Time(600), Duration::ZERO);
-        assert_eq!(result, Ok(()));
-        let result =
-            check_expiry_under_churn(&model_with_ttl(200), &ledger, Time(601), Duration::ZERO);
-        assert_eq!(id_of(&result), "T4");
+        let churned = |now| check_expiry_under_churn(&model, &ledger, Time(now), Duration::ZERO);
+        assert_eq!(churned(600), Ok(()));
+        assert_eq!(id_of(&churned(601)), "T4");
     }
 
     #[test]
@@ -815,15 +811,10 @@ mod tests {
         outages.on_stop(Time(100), 0);
         outages.on_stop(Time(105), 1);
         outages.on_start(Time(150), 1);
-        assert_eq!(
-            outages.duration_within(Time(0), Time(160)),
-            Duration::from_nanos(10 + 45)
-        );
-        assert_eq!(
-            outages.duration_within(Time(110), Time(150)),
-            Duration::from_nanos(40)
-        );
-        assert_eq!(outages.duration_within(Time(20), Time(105)), Duration::ZERO);
+        let nanos_within = |from, to| outages.duration_within(Time(from), Time(to)).as_nanos();
+        assert_eq!(nanos_within(0, 160), 10 + 45);
+        assert_eq!(nanos_within(110, 150), 40);
+        assert_eq!(nanos_within(20, 105), 0);
         let first = committed(1, 50, 95, 0);
         let after = |stamp| {
             let entry = committed(2, stamp, 160, 0);
@@ -846,18 +837,14 @@ mod tests {
                 granted: Duration::from_nanos(50),
                 deadline: ClusterTime(deadline),
             };
-            let node = |index, lease| NodeState {
-                value: None,
-                created: ChangeId::ZERO,
-                modified: change_id(index),
-                lease,
-            };
+            let mut leased = node_state(None, 0);
+            (leased.modified, leased.lease) = (change_id(1), Some(lease));
             Tree {
                 path: Path::root(),
-                node: node(0, None),
+                node: node_state(None, 0),
                 children: vec![Tree {
                     path: Path::root().child(b"a"),
-                    node: node(1, Some(lease)),
+                    node: leased,
                     children: Vec::new(),
                 }],
             }

@@ -501,10 +501,10 @@ pub use self::{check_history_lost as lost, check_history_requested as gets_on};
 #[cfg(test)]
 mod tests {
     use quorate_core::ClusterTime;
-    use quorate_core::store::{Action, Audience, NodeState, Path};
+    use quorate_core::store::{Action, Audience, Path};
 
     use super::*;
-    use crate::check::testing::{change_id, command_payload, id_of, set};
+    use crate::check::testing::{command_payload, id_of, node_state, set};
 
     const WATCH: WatchId = WatchId(1);
 
@@ -519,12 +519,7 @@ mod tests {
     }
 
     fn event(index: u64, previous: Option<u64>) -> Event {
-        let at = |index| NodeState {
-            value: Some("v".into()),
-            created: change_id(index),
-            modified: change_id(index),
-            lease: None,
-        };
+        let at = |index| node_state(Some("v"), index);
         let name = if index == 2 { b"b" } else { b"a" };
         Event {
             id: at(index).modified,
@@ -545,6 +540,11 @@ mod tests {
         let mut streams = Streams::default();
         open(&mut streams, WATCH, since, once, v2_index);
         streams
+    }
+
+    const fn cleared(oldest: u64) -> EndReason {
+        let oldest = V2Index(oldest);
+        EndReason::Cleared { oldest }
     }
 
     fn filter() -> Filter {
@@ -659,9 +659,6 @@ mod tests {
     #[test]
     fn w6_w11_a_cleared_watch_needed_evicted_history() {
         let model = model();
-        let cleared = |oldest| EndReason::Cleared {
-            oldest: V2Index(oldest),
-        };
         let end =
             |oldest, resume| streams(2).on_end(WATCH, cleared(oldest), V2Index(resume), &model);
         assert_eq!(end(3, 3), Ok(()));
@@ -685,9 +682,6 @@ mod tests {
         let end = |reason, resume| {
             let (model, mut streams) = caught_up();
             streams.on_end(WATCH, reason, V2Index(resume), &model)
-        };
-        let cleared = |oldest| EndReason::Cleared {
-            oldest: V2Index(oldest),
         };
         assert_eq!(end(EndReason::Stopping, 7), Ok(()));
         assert_eq!(id_of(&end(EndReason::Stopping, 6)), "W5");
@@ -782,10 +776,8 @@ mod tests {
                 .clone()
                 .on_end(WATCH, reason, V2Index(resume), &model)
         };
-        let oldest = V2Index(5);
-        assert_eq!(end(EndReason::Cleared { oldest }, 4), Ok(()));
-        let oldest = V2Index(4);
-        assert_eq!(id_of(&end(EndReason::Cleared { oldest }, 4)), "W10");
+        assert_eq!(end(cleared(5), 4), Ok(()));
+        assert_eq!(id_of(&end(cleared(4), 4)), "W10");
         assert_eq!(id_of(&end(EndReason::HistoryLost, 4)), "W10");
     }
 

@@ -56,7 +56,6 @@ macro_rules! faults {
         },)*];
 
         impl FaultId {
-            /// Its position in a table of all kinds.
             pub(crate) const fn index(self) -> usize {
                 enum Position { $($id,)* }
                 match self {

@@ -553,6 +553,11 @@ mod tests {
     use super::*;
     use crate::faults::kind::kinds;
 
+    const fn swarm(seed: u64) -> Run {
+        let profile = Profile::Swarm;
+        Run { profile, seed }
+    }
+
     #[test]
     fn run_names_round_trip() {
         for profile in Profile::ALL {
@@ -561,26 +566,13 @@ mod tests {
             assert_eq!(run.with_v3().to_string(), format!("v3-{run}"));
             assert_eq!(format!("v3-{run}").parse(), Ok(run.with_v3()));
         }
-        assert_eq!(
-            "12".parse(),
-            Ok(Run {
-                profile: Profile::Swarm,
-                seed: 12
-            })
-        );
+        assert_eq!("12".parse(), Ok(swarm(12)));
         assert!("gale:1".parse::<Run>().is_err());
     }
 
     #[test]
     fn the_swarm_covers_sizes_and_leaves_about_half_of_the_faults_off() {
-        let all: Vec<_> = (0..200)
-            .map(|seed| {
-                Options::new(Run {
-                    profile: Profile::Swarm,
-                    seed,
-                })
-            })
-            .collect();
+        let all: Vec<_> = (0..200).map(swarm).map(Options::new).collect();
         for members in 1..=7 {
             assert!(all.iter().any(|options| options.members == members));
         }

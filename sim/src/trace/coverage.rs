@@ -234,7 +234,6 @@ impl Marks {
     }
 }
 
-/// Lists the reached marks with their counts, then the unreached ones by kind.
 impl fmt::Display for Marks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "marks reached: {} of {COUNT}", self.reached())?;

@@ -99,8 +99,6 @@ mod tests {
             hash(1, 1, 2, 1),
             hash(1, 1, 1, 2),
         ];
-        for (position, hash_value) in all.iter().enumerate() {
-            assert!(!all[..position].contains(hash_value));
-        }
+        assert_eq!(std::collections::BTreeSet::from(all).len(), all.len());
     }
 }

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::store::{
-    Append, AuthEdit, ClientRequest, Command, Compare, Consistency, Content, Delete, Filter,
-    Operation, Path, Publish, Put, Query, Role, Scope, Settings, User, Value, When,
+    AuthEdit, ClientRequest, Command, Compare, Consistency, Content, Filter, Operation, Path,
+    Publish, Put, Query, Role, Scope, Settings, User, Value, When,
 };
 use quorate_core::{Index, NodeId, V2Index};
 use serde::{Deserialize, Serialize};
 
+use crate::make::{self, put};
 use crate::options::mix::{Kind, Mix};
 use crate::rng::Draw;
 
@@ -258,14 +259,6 @@ pub fn generate(
     // Values are unique, so each identifies its write.
     let value = Value::from(format!("{client}.{sequence}").as_str());
     let known = memory.seen.get(&path).cloned().filter(|_| draw.percent(80));
-    let put = |path: Path, content, when, ttl| {
-        Operation::Put(Put {
-            path,
-            content,
-            when,
-            ttl,
-        })
-    };
     let query = |path, recursive, consistency| {
         PlannedRequest::Read(Query {
             path,
@@ -334,23 +327,11 @@ pub fn generate(
             } else {
                 compare_index
             };
-            Operation::Delete(Delete {
-                path,
-                scope: Scope::Matches(compare),
-            })
+            make::delete(path, Scope::Matches(compare))
         }
-        Kind::DeleteKey => Operation::Delete(Delete {
-            path,
-            scope: Scope::Key,
-        }),
-        Kind::DeleteEmpty => Operation::Delete(Delete {
-            path,
-            scope: Scope::EmptyDirectory,
-        }),
-        Kind::DeleteTree => Operation::Delete(Delete {
-            path: parent,
-            scope: Scope::Tree,
-        }),
+        Kind::DeleteKey => make::delete(path, Scope::Key),
+        Kind::DeleteEmpty => make::delete(path, Scope::EmptyDirectory),
+        Kind::DeleteTree => make::delete(parent, Scope::Tree),
         Kind::MakeDirectory => {
             let when = if draw.percent(70) {
                 When::Missing
@@ -361,11 +342,7 @@ pub fn generate(
         }
         Kind::Append => {
             let value = draw.percent(90).then_some(value);
-            Operation::Append(Append {
-                directory: path,
-                value,
-                ttl: optional_ttl,
-            })
+            make::append(path, value, optional_ttl)
         }
         Kind::SetTtl => put(path, Content::Value(value), When::Always, Some(ttl)),
         Kind::Refresh => {
@@ -385,11 +362,7 @@ pub fn generate(
             put(parent, Content::Directory, when, Some(ttl))
         }
     };
-    PlannedRequest::Write(Arc::new(Command {
-        client: id,
-        admitted: None,
-        operation,
-    }))
+    PlannedRequest::Write(Arc::new(make::command_with(id, operation)))
 }
 
 /// The key for which v2 and v3 clients compete by compare-and-swap, in runs that have both.
@@ -406,24 +379,11 @@ pub(super) fn contend(
 ) -> PlannedRequest {
     let path = contended_key();
     if draw.percent(50) {
-        return PlannedRequest::Read(Query {
-            path,
-            recursive: false,
-            consistency: Consistency::Linearizable,
-        });
+        return PlannedRequest::Read(make::query(path, Consistency::Linearizable));
     }
     let when = When::Matches(memory.compare(&path));
-    let operation = Operation::Put(Put {
-        path,
-        content: Content::Value(value.into()),
-        when,
-        ttl: None,
-    });
-    PlannedRequest::Write(Arc::new(Command {
-        client,
-        admitted: None,
-        operation,
-    }))
+    let operation = put(path, Content::Value(value.into()), when, None);
+    PlannedRequest::Write(Arc::new(make::command_with(client, operation)))
 }
 
 fn watch(path: Path, parent: Path, memory: &Memory, once: bool, draw: &mut Draw) -> PlannedRequest {

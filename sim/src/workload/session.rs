@@ -9,11 +9,12 @@ use quorate_core::V2Index;
 use quorate_core::session::{Renewal, WatchOptions};
 use quorate_core::store::v3::{self, KeyRange, Op, Request, Txn, Watch};
 use quorate_core::store::{
-    Append, Auth, AuthEdit, Compare, Consistency, Content, Delete, Filter, Grant, Operation, Path,
-    Permissions, Put, Query, Role, Scope, User, Value, When,
+    Auth, AuthEdit, Compare, Consistency, Content, Delete, Filter, Grant, Operation, Path,
+    Permissions, Query, Role, Scope, User, Value, When,
 };
 
 use crate::check::session::{Intent, Login, StreamRequest};
+use crate::make;
 use crate::rng::Draw;
 
 /// The user that has the root role throughout a run.
@@ -146,13 +147,8 @@ pub(crate) fn admin_write(value: &Value, draw: &mut Draw) -> Intent {
         }),
         _ => {
             let name = *draw.pick(&["/key", "/key", "/app/b", "/app"]);
-            let put = Put {
-                path: Path::new(name.as_bytes()).expect("a clean path"),
-                content: Content::Value(value.clone()),
-                when: When::Always,
-                ttl: None,
-            };
-            return Intent::Write(name.into(), Operation::Put(put), None);
+            let put = make::set(make::path(name), value.clone());
+            return Intent::Write(name.into(), put, None);
         }
     };
     Intent::Call(Request::Kv(op))
@@ -269,14 +265,7 @@ pub(crate) fn write(value: &Value, draw: &mut Draw) -> (Value, Operation) {
         6 => (text, When::Matches(compare)),
         7 => {
             let (directory, value) = (path, draw.percent(50).then(|| value.clone()));
-            return (
-                raw_path,
-                Operation::Append(Append {
-                    directory,
-                    value,
-                    ttl,
-                }),
-            );
+            return (raw_path, make::append(directory, value, ttl));
         }
         _ => {
             let scopes = [
@@ -289,15 +278,7 @@ pub(crate) fn write(value: &Value, draw: &mut Draw) -> (Value, Operation) {
             return (raw_path, Operation::Delete(Delete { path, scope }));
         }
     };
-    (
-        raw_path,
-        Operation::Put(Put {
-            path,
-            content,
-            when,
-            ttl,
-        }),
-    )
+    (raw_path, make::put(path, content, when, ttl))
 }
 
 pub(crate) fn stream_request(revision: i64, draw: &mut Draw) -> StreamRequest {

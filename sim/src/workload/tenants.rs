@@ -4,10 +4,11 @@
 use quorate_core::session::Demand;
 use quorate_core::store::v3::{self, Call, KeyRange, Op, Request, Txn};
 use quorate_core::store::{
-    Allowance, Auth, AuthEdit, Command, Content, Operation, Path, Put, Rule, Subject, Value, When,
+    Allowance, Auth, AuthEdit, Content, Operation, Path, Rule, Subject, Value, When,
 };
 
 use super::session::ADMIN;
+use crate::make::{self, path};
 use crate::rng::Draw;
 
 /// The prefix of the tenants' keys, and the directories that hold them.
@@ -42,7 +43,6 @@ impl TenantCall {
     pub(crate) fn random(id: u64, draw: &mut Draw) -> Self {
         let user = *draw.pick(&[USERS[0], USERS[0], USERS[1], "sue", "sue", ADMIN]);
         let (directory, keys) = (*draw.pick(&DIRECTORIES), Vec::new());
-        let path = |key: &str| Path::new(key.as_bytes()).expect("a clean path");
         let read = |keys: KeyRange| TenantRequest::V3(Request::Kv(Op::Range(keys.into())));
         let (mut it, mut is_exempt) = (Builder { keys, id, draw }, false);
         let request = match it.draw.weighted(&[12, 3, 50, 10, 10, 4, 2, 2]) {
@@ -85,11 +85,8 @@ impl TenantCall {
                 Demand::of_call(auth, Some(certificate), &Call { user, request })
             }
             TenantRequest::V2(path, content) => {
-                let command = content.clone().map(|content| Command {
-                    client: None,
-                    admitted: None,
-                    operation: put_v2(path.clone(), content),
-                });
+                let put = |content| make::put(path.clone(), content, When::Always, None);
+                let command = content.clone().map(put).map(make::command);
                 Demand::of_path(auth, Some(self.user), path, command.as_ref())
             }
         }
@@ -113,7 +110,7 @@ impl TenantCall {
             TenantRequest::V3(request) if request.is_write() && self.keys.is_some() => {
                 Some(Operation::V3(Box::new(request.into())))
             }
-            TenantRequest::V2(path, Some(value @ Content::Value(_))) => Some(put_v2(path, value)),
+            TenantRequest::V2(path, Some(Content::Value(value))) => Some(make::set(path, value)),
             TenantRequest::V3(_) | TenantRequest::V2(..) => None,
         }
     }
@@ -127,11 +124,8 @@ impl Builder<'_> {
     fn op(&mut self, depth: u32) -> Op {
         let has_room = depth < 2 && self.keys.len() < 5;
         match (self.draw).weighted(&[8, 3, if has_room { 12 >> (2 * depth) } else { 0 }]) {
-            0 => put(self.key().as_bytes(), self.value()),
-            1 => Op::Delete(v3::Delete {
-                keys: self.single(),
-                prev_kv: false,
-            }),
+            0 => make::v3_put(self.key().as_str().into(), self.value(), 0),
+            1 => make::v3_delete(self.single()),
             _ => Op::Txn(Txn {
                 compare: vec![v3::Compare {
                     keys: self.single(),
@@ -167,23 +161,6 @@ impl Builder<'_> {
         let padding = "x".repeat(self.draw.index(120));
         Value::new(format!("t{:x}.{}{padding}", self.id, self.keys.len()).as_bytes())
     }
-}
-
-pub(crate) fn put(key: &[u8], value: Value) -> Op {
-    Op::Put(v3::Put {
-        key: Value::new(key),
-        value,
-        ..v3::Put::default()
-    })
-}
-
-const fn put_v2(path: Path, content: Content) -> Operation {
-    Operation::Put(Put {
-        path,
-        content,
-        when: When::Always,
-        ttl: None,
-    })
 }
 
 pub(crate) fn rule_edit(auth: &Auth, draw: &mut Draw) -> Option<AuthEdit> {

@@ -14,6 +14,7 @@ use quorate_core::{Index, V2Index};
 use super::{PlannedRequest, choose, contended_key};
 use crate::check::model::V3Response;
 use crate::check::v3::request::Access;
+use crate::make;
 use crate::rng::Draw;
 
 /// Keys that are not paths. Those with a leading zero resemble the store's internal rows.
@@ -274,12 +275,7 @@ impl Generator<'_> {
         let (parent, lease) = (self.path(), self.memory.lease.unwrap_or(0));
         let success = (0..*self.draw.pick(&[3, 3, 8, 36])).map(|number: u8| {
             let key = parent.child(number.to_string().as_bytes()).as_key().clone();
-            Op::Put(Put {
-                key,
-                value: self.tag.as_str().into(),
-                lease,
-                ..Put::default()
-            })
+            make::v3_put(key, self.tag.as_str().into(), lease)
         });
         Op::Txn(Txn {
             success: success.collect(),
@@ -398,10 +394,8 @@ impl Generator<'_> {
     /// revision.
     fn logged_read(&mut self) -> Op {
         let mut txn = self.read_txn();
-        txn.success.push(Op::Delete(Delete {
-            keys: KeyRange::new(b"unused", b""),
-            prev_kv: false,
-        }));
+        txn.success
+            .push(make::v3_delete(KeyRange::new(b"unused", b"")));
         Op::Txn(txn)
     }
 

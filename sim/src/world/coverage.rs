@@ -123,14 +123,10 @@ impl CoverageTracker {
         election: Option<ElectionMessage>,
         raft: &Raft,
     ) {
-        let Some(ElectionMessage {
-            from: sender,
-            message,
-            before: (before, role_before),
-        }) = election
-        else {
+        let Some(election) = election else {
             return;
         };
+        let (message, (before, role_before)) = (election.message, election.before);
         let marks = &mut self.marks;
         let became_follower = |previous| role_before == previous && raft.role() == Role::Follower;
         match message.body {
@@ -149,7 +145,7 @@ impl CoverageTracker {
             } => {
                 let after = raft.hard_state();
                 let is_current = after.term == message.term;
-                let voted_for_other = before.vote.is_some_and(|vote| vote != sender);
+                let voted_for_other = before.vote.is_some_and(|vote| vote != election.from);
                 let by_vote = voted_for_other && before.term == message.term;
                 marks.add_if(by_vote, Mark::VoteRefusedByVote);
                 let by_log = is_current && after.vote.is_none() && candidate_last < raft.last();
@@ -407,7 +403,6 @@ impl CoverageTracker {
             .any(|entry| entry.id.index <= acknowledged)
     }
 
-    /// Adds the marks after a crash. The fault counters `before` and `after` show what was lost.
     pub(super) fn after_crash(
         &mut self,
         node_index: usize,

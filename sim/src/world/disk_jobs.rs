@@ -43,7 +43,6 @@ impl Simulation {
                 .storages
                 .hang_left(self.ctx.now, node_index, &[FileKind::Log]);
         if crashes {
-            // Crash in the middle of the write (P2).
             let stream = streams::CRASH_IN_WAL_WRITE | node_index as u64;
             let mut draw = self.ctx.draw(Purpose::Fault, stream, incarnation);
             let delay = draw.duration_below(latency);
@@ -62,7 +61,6 @@ impl Simulation {
         }
     }
 
-    /// Schedules the WAL thread to retry on a full disk (D12).
     pub(super) fn schedule_wal_retry(&mut self, node_index: usize) {
         let incarnation = self.nodes[node_index].incarnation;
         let process = self.nodes[node_index].running_mut();

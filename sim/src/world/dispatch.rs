@@ -225,7 +225,6 @@ impl Simulation {
         Some(result)
     }
 
-    /// Takes a step of a snapshot transfer, and polls the replica that it has given an input.
     fn step_snapshots(&mut self, step: impl FnOnce(&mut SnapshotIo<'_>) -> Verdict) -> Verdict {
         let mut snapshots = self.snapshots();
         step(&mut snapshots)?;

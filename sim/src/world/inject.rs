@@ -159,7 +159,6 @@ impl Simulation {
         }
     }
 
-    /// Cuts power to all nodes (P4).
     fn cut_power(&mut self, mut injection: Injection) {
         let timeout_max = nanos(self.ctx.timeout_max());
         self.ctx
@@ -173,7 +172,6 @@ impl Simulation {
         }
     }
 
-    /// Injects a message from an unknown peer (P7).
     fn connect_unknown_peer(&mut self, mut injection: Injection) -> Verdict {
         let node_index = injection.node_index();
         if !self.is_unpaused(node_index) {
@@ -214,7 +212,6 @@ impl Simulation {
         Ok(())
     }
 
-    /// Changes a clock's rate (C3).
     fn change_rate(&mut self, mut injection: Injection) {
         let node_index = injection.node_index();
         injection.record(&mut self.ctx, node_index);
@@ -224,7 +221,6 @@ impl Simulation {
         self.reset_timer(node_index);
     }
 
-    /// Resets a connection (N11).
     fn reset_connection(&mut self, mut injection: Injection) -> Verdict {
         if self.nodes.len() < 2 {
             return Ok(());

@@ -125,7 +125,6 @@ impl Injector<'_> {
         }
     }
 
-    /// Pauses a process (P5).
     pub(super) fn pause_process(&mut self, mut injection: Injection) {
         let node_index = injection.node_index();
         if !self.nodes.is_running(node_index) {
@@ -161,7 +160,6 @@ impl Injector<'_> {
         }
     }
 
-    /// Fills a disk for a while (D12).
     pub(super) fn fill_disk(&mut self, mut injection: Injection) {
         let (node_index, timeout_max) = (injection.node_index(), nanos(self.ctx.timeout_max()));
         self.ctx

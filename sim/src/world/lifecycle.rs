@@ -337,7 +337,6 @@ impl Simulation {
         self.end_stalls(node_index);
     }
 
-    /// Completes any stalled disk jobs (D2).
     fn end_stalls(&mut self, node_index: usize) {
         let incarnation = self.nodes[node_index].incarnation;
         if self.nodes[node_index].is_starting() {

@@ -52,7 +52,7 @@ pub use FaultSource as Course;
 
 use std::time::Duration;
 
-use quorate_core::store::{ClientRequest, Command, Operation};
+use quorate_core::store::{ClientRequest, Operation};
 use quorate_core::wal::WalLimits;
 
 use crate::check::linearizability::Invocation;
@@ -63,6 +63,7 @@ use crate::env::network::Network;
 use crate::faults::id::ADDED;
 use crate::faults::kind::{Fault, kinds};
 use crate::faults::schedule::{FaultSchedule, Place};
+use crate::make;
 use crate::options::{Options, Profile};
 use crate::plan::{End, Plan, PlannedFault, Script, occasions};
 use crate::rng::{Purpose, Seed};
@@ -365,11 +366,9 @@ impl Simulation {
         self.tasks().begin_sessions();
         self.ctx.queue.push(Time(0), Event::Watchdog);
         // The request ID makes the client retry until it succeeds.
-        let configure = Command {
-            client: Some(ClientRequest::Opaque("settings".into())),
-            admitted: None,
-            operation: Operation::Configure(self.ctx.options.settings.clone()),
-        };
+        let settings = Operation::Configure(self.ctx.options.settings.clone());
+        let configure =
+            make::command_with(Some(ClientRequest::Opaque("settings".into())), settings);
         self.send_probe(Invocation::Write(configure.into()), 0);
     }
 
@@ -462,13 +461,5 @@ impl Simulation {
     pub(crate) fn finish_timeline(&mut self) {
         let queue = std::mem::take(&mut self.ctx.queue);
         self.recorder().finish(queue);
-    }
-}
-
-const fn command(operation: Operation) -> Command {
-    Command {
-        client: None,
-        admitted: None,
-        operation,
     }
 }

@@ -409,7 +409,6 @@ impl Process {
         self.alarm.0 = None;
     }
 
-    /// Arms a crash (P2) after this many more outputs.
     pub(super) const fn arm_crash_after(&mut self, effects: u64) {
         self.fuse = Some(effects);
     }
@@ -421,7 +420,6 @@ impl Process {
         crashes
     }
 
-    /// Arms a crash (P2) during the next WAL write.
     pub(super) const fn arm_wal_write_crash(&mut self) {
         self.log_fuse = true;
     }

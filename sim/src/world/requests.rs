@@ -21,7 +21,7 @@ use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::marks::CoverageMark;
 use crate::plan::PlannedOperation;
-use crate::rng::Purpose;
+use crate::rng::{Draw, Purpose};
 use crate::trace;
 use crate::trace::event::Event;
 use crate::workload::client::{
@@ -154,6 +154,10 @@ impl Simulation {
         }
     }
 
+    fn link_draw(&self, stream: u64, count: u64) -> Draw {
+        self.ctx.draw(Purpose::ClientLink, stream, count)
+    }
+
     fn send_attempt(&mut self, client: usize, after: Duration) {
         if self.ctx.options.has_churn() {
             self.reroute(client);
@@ -167,7 +171,7 @@ impl Simulation {
             .history
             .on_invoke(self.ctx.now, operation, pending.request());
         // Attempt n uses draw 2n for its way to the node, and 2n + 1 for the way back.
-        let mut draw = self.ctx.draw(Purpose::ClientLink, operation, 2 * attempt);
+        let mut draw = self.link_draw(operation, 2 * attempt);
         let latency = Duration::from_micros(draw.between(50, 1_000));
         let at = self.ctx.now + after + latency;
         let arrive = Event::request(Rc::new(pending.current_attempt(client, false)));
@@ -254,9 +258,7 @@ impl Simulation {
             if !is_awaited {
                 return Ok(());
             }
-            let mut draw = self
-                .ctx
-                .draw(Purpose::ClientLink, operation, 2 * number + 1);
+            let mut draw = self.link_draw(operation, 2 * number + 1);
             let step = self.clients[client].on_connection_refused(&self.ctx.options, &mut draw);
             return self.apply_client_step(client, operation, step);
         };
@@ -449,9 +451,7 @@ impl Simulation {
                 .tasks()
                 .respond_to_task(&attempt, Submission { result, v3 });
         }
-        let mut draw = self
-            .ctx
-            .draw(Purpose::ClientLink, operation, 2 * number + 1);
+        let mut draw = self.link_draw(operation, 2 * number + 1);
         let delay = Duration::from_micros(draw.between(50, 1_000));
         self.ctx
             .schedule(delay, Event::response(attempt, Box::new(result)));
@@ -508,11 +508,7 @@ impl Simulation {
             let witness = &mut self.checks.witness;
             witness.on_response(operation, node_index, result, ledger, model)?;
         }
-        let mut draw = self.ctx.draw(
-            Purpose::ClientLink,
-            operation,
-            streams::AFTER_RESPONSE | number,
-        );
+        let mut draw = self.link_draw(operation, streams::AFTER_RESPONSE | number);
         let node_index_of = |id| self.nodes.index_of(id);
         let site = self.ctx.faults.site(Place::Request(operation), number);
         let step = self.clients[client].on_response(
@@ -561,11 +557,7 @@ impl Simulation {
                 .schedule(delay, Event::request_timeout(client, operation, number));
             return Ok(());
         }
-        let mut draw = self.ctx.draw(
-            Purpose::ClientLink,
-            operation,
-            streams::AFTER_FAILURE | number,
-        );
+        let mut draw = self.link_draw(operation, streams::AFTER_FAILURE | number);
         self.recorder().record_failure(id, failure);
         let site = self.ctx.faults.site(Place::Request(operation), number);
         let step = self.clients[client].on_unknown_outcome(&self.ctx.options, site, &mut draw);
@@ -630,11 +622,7 @@ impl Simulation {
             return;
         }
         let begun = self.clients[client].begun;
-        let mut draw = self.ctx.draw(
-            Purpose::ClientLink,
-            client as u64,
-            streams::THINK_TIME | begun,
-        );
+        let mut draw = self.link_draw(client as u64, streams::THINK_TIME | begun);
         let mean = nanos(self.ctx.options.think);
         let think = if draw.percent(self.ctx.options.mix.bursts) {
             draw.below(BURST_THINK_NANOS_MAX)

@@ -275,9 +275,8 @@ impl SnapshotIo<'_> {
     fn deliver_header(&mut self, number: u64) -> Verdict {
         let transfer = self.transfers.get_mut(number);
         let (to, header) = (transfer.to, transfer.source.header().clone());
-        self.transfers.get_mut(number).receiver = self.nodes[to].incarnation;
-        let from = self.transfers.active[&number].from;
-        let hit = self.storages.hit_slices_in(from, &header);
+        transfer.receiver = self.nodes[to].incarnation;
+        let hit = self.storages.hit_slices_in(transfer.from, &header);
         let reply = self.offer_to_storage(to, &header, &hit)?;
         self.deliver_reply(number, &reply, Duration::ZERO)
     }

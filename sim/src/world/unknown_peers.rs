@@ -2,13 +2,14 @@
 
 use quorate_core::raft::{Forwarded, Message, MessageBody};
 use quorate_core::replica::Input;
-use quorate_core::store::{ClientRequest, Command, Content, Operation, Path, Put, When};
+use quorate_core::store::ClientRequest;
 use quorate_core::{Index, LogId, Term};
 
 use super::context::Context;
 use super::node::disk_id;
 use super::nodes::Nodes;
 use crate::check::{Checks, Verdict};
+use crate::make;
 use crate::rng::Draw;
 
 impl Nodes {
@@ -53,17 +54,8 @@ impl Nodes {
             sequence: 1 << 40,
             acked: 1 << 39,
         };
-        let put = Put {
-            path: Path::root().child(b"stranger"),
-            content: Content::Value("strange".into()),
-            when: When::Always,
-            ttl: None,
-        };
-        let command = Command {
-            client: Some(client_request_id),
-            admitted: None,
-            operation: Operation::Put(put),
-        };
+        let put = make::set(make::path("/stranger"), "strange".into());
+        let command = make::command_with(Some(client_request_id), put);
         let requests = vec![Forwarded {
             ticket: 1,
             command: command.into(),

@@ -158,13 +158,10 @@ impl Simulation {
         {
             return self.step_replica(node_index, Input::Progress { watch });
         }
-        let replica = &mut self.nodes[node_index].running_mut().replica;
-        self.checks.on_v3_progress_request(
-            node_index,
-            client as u64,
-            replica.store().v3_revision(),
-        );
         let stream = client as u64;
+        let revision = self.nodes.replica(node_index).store().v3_revision();
+        self.checks
+            .on_v3_progress_request(node_index, stream, revision);
         self.step_replica(node_index, Input::StreamProgress { stream })
     }
 

@@ -161,21 +161,14 @@ impl Inspection<'_> {
             return Ok(());
         }
         let local = self.nodes[node_index].clock.read(self.ctx.now);
-        if self.nodes.is_running(node_index) {
-            let reported_contact = self
-                .nodes
-                .staleness(self.ctx.now, node_index)
-                .map(|age| Instant(local.0 - nanos(age)));
-            let before = std::mem::replace(
-                &mut self.watchdog.records[node_index].reported_contact,
-                reported_contact,
-            );
+        let age = self.nodes.staleness(self.ctx.now, node_index);
+        let record = &mut self.watchdog.records[node_index];
+        if process.is_some() {
+            let reported_contact = age.map(|age| Instant(local.0 - nanos(age)));
+            let before = std::mem::replace(&mut record.reported_contact, reported_contact);
             check_contact_monotonic(node_index, before, reported_contact)?;
         }
-        let last_contact = self.watchdog.records[node_index].last_contact.iter().max();
-        let (Some(&last_contact), Some(age)) =
-            (last_contact, self.nodes.staleness(self.ctx.now, node_index))
-        else {
+        let (Some(&last_contact), Some(age)) = (record.last_contact.iter().max(), age) else {
             return Ok(());
         };
         let intensities = self.ctx.options.intensities();
@@ -228,13 +221,9 @@ impl Inspection<'_> {
     fn update_disturbances(&mut self) {
         let disturbances = disturbances(&self.ctx.faults.counters);
         let is_stalled = |node_index: &usize| {
-            let NodeRecord {
-                wal_job,
-                full_since,
-                ..
-            } = &self.watchdog.records[*node_index];
+            let record = &self.watchdog.records[*node_index];
             let is_slow = |since| self.ctx.now.since(since) > self.ctx.timeout_max() / 4;
-            full_since.is_some() || wal_job.is_some_and(|(_, since)| is_slow(since))
+            record.full_since.is_some() || record.wal_job.is_some_and(|(_, since)| is_slow(since))
         };
         let is_healthy = |node_index: usize| {
             let node = &self.nodes[node_index];

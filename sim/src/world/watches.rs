@@ -159,12 +159,9 @@ impl Simulation {
         let Some(state) = self.clients[client].streams.get_mut(&stream) else {
             return Ok(());
         };
-        let Some((open, node_index)) = state.open else {
+        let Some((_, node_index)) = state.open.filter(|&(open, _)| open == watch) else {
             return Ok(());
         };
-        if open != watch {
-            return Ok(());
-        }
         let events = if self.ctx.options.uses_v3(client) {
             std::mem::take(&mut state.credit)
         } else {

@@ -159,7 +159,6 @@ impl<'a> Mixed<'a> {
         })
     }
 
-    /// Reads the keys from `endpoints`, replays the events on `replayers`, and checks the history.
     pub(crate) fn verify(
         &self,
         endpoints: &[SocketAddr],

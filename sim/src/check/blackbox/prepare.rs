@@ -572,7 +572,6 @@ impl Builder<'_> {
         }
     }
 
-    /// Attributes an observed node to the unacknowledged write that may have produced it.
     fn observe_node(&mut self, path: PathId, node: &NodeView, at: u64) {
         if let Some(value) = node.value {
             self.observe_value(path, value, Some(node.modified), at);
@@ -616,7 +615,6 @@ impl Builder<'_> {
         response.as_ref().map_or(u64::MAX, |(at, _)| at.0)
     }
 
-    /// Adds the operations that one record in `unanswered` may have performed without a response.
     fn add_unacknowledged_ops(&mut self, position: usize) {
         let Unanswered { record, copies } = self.unanswered[position];
         let history = self.history;

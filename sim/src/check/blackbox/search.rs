@@ -205,7 +205,6 @@ impl<'a> Search<'a> {
         search
     }
 
-    /// Tries the order of `changes`, and if that fails, searches.
     pub(super) fn run(&mut self, changes: &[&Change]) -> Outcome {
         let start = self.savepoint();
         if self.try_order(changes) {
@@ -406,7 +405,6 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Those of `ops` that were invoked by `deadline`, and may be placed next.
     fn placeable(&self, ops: &[usize], deadline: u64) -> impl DoubleEndedIterator<Item = usize> {
         let count = ops.partition_point(|&op| self.ops[op].invoked <= deadline);
         let invoked = ops[..count].iter().copied();

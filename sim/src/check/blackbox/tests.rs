@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_core::raft::Payload;
 use quorate_core::store::{
-    Append, Body, ClientRequest, Compare, Consistency, Content, Delete, Header, Operation, Query,
-    Refusal, Response, Scope, Settings, Store, StoreError, Value, When,
+    Body, ClientRequest, Compare, Consistency, Content, Header, Operation, Query, Refusal,
+    Response, Scope, Settings, Store, StoreError, Value, When,
 };
 use quorate_core::{ClusterTime, LogId, NodeId, RequestError, Term, V2Index};
 
@@ -18,6 +18,7 @@ use super::*;
 use crate::check::model::Model;
 use crate::check::testing::{command, command_with, id_of, log_id, numbered, path_of, put_content};
 use crate::env::clock::Time;
+use crate::make;
 use crate::rng::{Draw, Purpose, Seed};
 
 /// A store, and a client history that may or may not match it.
@@ -59,7 +60,6 @@ impl TestHistory {
         Ok(Body::Changed(applied.event.expect("writes make events")))
     }
 
-    /// Applies a write that must succeed, without recording it.
     fn apply_unrecorded(&mut self, operation: &Operation) {
         self.apply(operation).expect("the write succeeds");
     }
@@ -190,18 +190,11 @@ fn swap(path: &str, from: &str, to: &str) -> Operation {
 }
 
 fn delete(path: &str, scope: Scope) -> Operation {
-    Operation::Delete(Delete {
-        path: path_of(path),
-        scope,
-    })
+    make::delete(path_of(path), scope)
 }
 
 fn append(path: &str, value: &str) -> Operation {
-    Operation::Append(Append {
-        directory: path_of(path),
-        value: Some(value.into()),
-        ttl: None,
-    })
+    make::append(path_of(path), Some(value.into()), None)
 }
 
 #[test]
@@ -739,7 +732,7 @@ fn random_write(draw: &mut Draw, fixture: &TestHistory, path: &str, number: u64)
 
 #[test]
 fn the_search_agrees_with_brute_force() {
-    let (mut linearizable, mut not_linearizable) = (0, 0);
+    let mut linearizable = 0;
     for seed in 0..HISTORIES {
         let mut draw = Seed::new(seed).draw(Purpose::Workload, 0, 0);
         let fixture = random_history(&mut draw);
@@ -755,12 +748,9 @@ fn the_search_agrees_with_brute_force() {
             "{seed}: {verdict:?} {:#?}",
             fixture.history
         );
-        *(if has_order {
-            &mut linearizable
-        } else {
-            &mut not_linearizable
-        }) += 1;
+        linearizable += u64::from(has_order);
     }
+    let not_linearizable = HISTORIES - linearizable;
     assert!(
         linearizable.min(not_linearizable) * 10 > HISTORIES,
         "{linearizable} legal, {not_linearizable} not"

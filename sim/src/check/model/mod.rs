@@ -15,7 +15,7 @@ mod purge;
 mod requests;
 mod tally;
 mod v3;
-mod weight;
+pub(super) mod weight;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -482,10 +482,11 @@ pub use self::{CommandResult as Answer, OperationCounts as Tally};
 mod tests {
     use std::time::Duration;
 
-    use quorate_core::store::{Delete, Operation, Scope};
+    use quorate_core::store::Scope;
 
     use super::*;
     use crate::check::testing::{command_payload, path_of, set};
+    use crate::make;
 
     fn put(model: &mut Model, at: u64, text: &str, ttl: Option<u64>) {
         let operation = set(text, ttl.map(Duration::from_secs));
@@ -515,10 +516,7 @@ mod tests {
     fn a_removed_directory_notifies_watches_of_its_keys() {
         let mut model = Model::new();
         put(&mut model, 0, "/a/b/_c", None);
-        let operation = Operation::Delete(Delete {
-            path: path_of("/a"),
-            scope: Scope::Tree,
-        });
+        let operation = make::delete(path_of("/a"), Scope::Tree);
         model.apply(ClusterTime(0), &command_payload(operation));
         let removal = &model.changes()[1];
         for (watched, wanted) in [

@@ -177,6 +177,7 @@ pub(crate) fn single(key: &[u8]) -> KeyRange {
     KeyRange::new(key, b"")
 }
 
+/// The keys that queue for the lock `name`: all with the prefix `name/` (`0` follows `/` in ASCII).
 pub(crate) fn prefix_of(name: &[u8]) -> KeyRange {
     KeyRange::new(&[name, b"/"].concat(), &[name, b"0"].concat())
 }

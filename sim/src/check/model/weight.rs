@@ -69,7 +69,7 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).expect("encoding to memory cannot fail")
 }
 
-fn event(change: &Change, at: ClusterTime) -> Event {
+pub(crate) fn event(change: &Change, at: ClusterTime) -> Event {
     Event {
         id: change_id(change.index),
         at,
@@ -100,7 +100,7 @@ fn node_state(node: &Node) -> NodeState {
 }
 
 /// The ID of the event with this v2 index. `sub` is zero, because a v2 command makes one event.
-const fn change_id(index: u64) -> ChangeId {
+pub(crate) const fn change_id(index: u64) -> ChangeId {
     ChangeId {
         revision: V2Index(index),
         sub: 0,

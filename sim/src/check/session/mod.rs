@@ -17,7 +17,6 @@ use super::ledger::Ledger;
 use super::model::Model;
 use super::{Verdict, ensure};
 
-/// The ledger, the model, and how many entries one member has applied.
 #[derive(Clone, Copy)]
 pub(crate) struct TrueState<'a> {
     pub model: &'a Model,

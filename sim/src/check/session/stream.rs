@@ -367,7 +367,6 @@ impl DeliveryCheck {
         self.queued.push_back((now, digest));
     }
 
-    /// Items leave the outbox once and in order.
     pub(crate) fn on_delivered(&mut self, node_index: usize, digest: u64) -> Verdict {
         let next = self.queued.pop_front().map(|(_, digest)| digest);
         ensure(next == Some(digest), "S5", &[node_index], || {
@@ -375,7 +374,6 @@ impl DeliveryCheck {
         })
     }
 
-    /// No item waits longer than pacing allows.
     pub(crate) fn check_delay(&self, node_index: usize, now: Time) -> Verdict {
         let waited = self.queued.front().map(|&(at, _)| now.since(at));
         ensure(waited <= Some(DELAY_MAX), "S5", &[node_index], || {

@@ -10,6 +10,7 @@ use quorate_core::wal::{FileError, Files};
 use crate::env::disk::Sector;
 use crate::env::file_system::file::{Dropped, FileData};
 use crate::env::file_system::power_cut::PowerCut;
+use crate::env::file_system::to_usize;
 use crate::env::file_system::tree::{Inode, Tree};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::FaultSite;
@@ -282,8 +283,4 @@ impl Files for SimFiles {
         }
         self.issue(Operation::Remove(name.to_owned()))
     }
-}
-
-pub(super) fn to_usize(number: u64) -> usize {
-    usize::try_from(number).expect("simulated files are small")
 }

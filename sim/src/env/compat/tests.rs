@@ -2,10 +2,11 @@
 
 use std::cell::RefCell;
 
-use super::disk::{Disk, Job, to_usize};
+use super::disk::{Disk, Job};
 use super::snapshot::{Incoming, SnapshotData, Source};
 use super::*;
 use crate::env::disk::SECTOR;
+use crate::env::file_system::to_usize;
 use crate::faults::kind::Intensities;
 use crate::faults::schedule::{FaultSchedule, Place};
 use crate::rng::{Purpose, Seed};
@@ -43,7 +44,6 @@ fn cut_power(disk: &RefCell<Disk>, jobs: Vec<Job>, intensities: &Intensities, se
         .crash(jobs, true, faults.site(Place::Node(0), 0), &mut draw);
 }
 
-/// Writes `1`s durably, then `2`s without a sync, then crashes.
 fn contents_after_crash(seed: u64, intensities: &Intensities) -> Vec<u8> {
     let (disk, mut files) = disk_with("f", 4 * SECTOR);
     write(&mut files, "f", 0, &[1; 4 * SECTOR]);

@@ -220,7 +220,6 @@ impl SimFileSystem {
         self.lock().tree.find_unsynced(LOG.as_ref())
     }
 
-    /// Makes a sync of the log fail (D11), after `syncs` more have succeeded.
     pub(crate) fn arm_sync_error(&self, syncs: u64) {
         self.lock().sync_error = Some(SyncError::Armed(syncs));
     }
@@ -747,6 +746,6 @@ impl Drop for SimFile {
     }
 }
 
-fn to_usize(number: u64) -> usize {
+pub(super) fn to_usize(number: u64) -> usize {
     usize::try_from(number).expect("simulated files are small")
 }

@@ -2,16 +2,14 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
 use quorate_core::NodeId;
 use quorate_core::membership::MembershipChange;
-use quorate_core::store::{
-    Command, Consistency, Content, Operation, Path, Put, Query, Value, When,
-};
+use quorate_core::store::{Consistency, Path};
 
 use super::MEMBERS;
 use crate::check::linearizability::Invocation;
+use crate::make;
 
 /// A sequence of operations, written with one letter each: `wr` is a write and then a read.
 ///
@@ -82,23 +80,10 @@ fn path() -> Path {
 }
 
 fn read() -> Invocation {
-    Invocation::Read(Query {
-        path: path(),
-        recursive: false,
-        consistency: Consistency::Linearizable,
-    })
+    Invocation::Read(make::query(path(), Consistency::Linearizable))
 }
 
 fn write(number: u8) -> Invocation {
-    let put = Put {
-        path: path(),
-        content: Content::Value(Value::from(number.to_string().as_str())),
-        when: When::Always,
-        ttl: None,
-    };
-    Invocation::Write(Arc::new(Command {
-        client: None,
-        admitted: None,
-        operation: Operation::Put(put),
-    }))
+    let put = make::set(path(), number.to_string().as_str().into());
+    Invocation::Write(make::command(put).into())
 }

@@ -83,7 +83,6 @@ struct Step {
     wrote: bool,
 }
 
-/// The messages of an inbox that may be discarded.
 #[derive(Default)]
 struct Discardable {
     /// Responses that have no effect.

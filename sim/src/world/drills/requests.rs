@@ -2,8 +2,10 @@
 
 use quorate_core::RequestId;
 use quorate_core::replica::Input;
-use quorate_core::store::v3::{self, Call, Compare, KeyRange, Op, Relation, Request, Target, Txn};
-use quorate_core::store::{AuthEdit, Grant, Operation, Path, Role, User};
+use quorate_core::store::v3::{Call, Compare, KeyRange, Op, Relation, Request, Target, Txn};
+use quorate_core::store::{AuthEdit, Grant, Operation, Role, User, Value};
+
+use crate::make;
 
 pub(super) const USER: &str = "greedy";
 
@@ -15,13 +17,6 @@ pub(super) fn call(request: RequestId, call: impl Into<Call>) -> Input {
     }
 }
 
-pub(super) const fn delete(keys: KeyRange) -> Op {
-    Op::Delete(v3::Delete {
-        keys,
-        prev_kv: false,
-    })
-}
-
 pub(super) fn compare(keys: KeyRange, times: usize) -> Request {
     let compare = Compare {
         keys,
@@ -30,21 +25,13 @@ pub(super) fn compare(keys: KeyRange, times: usize) -> Request {
     };
     Request::Kv(Op::Txn(Txn {
         compare: vec![compare; times],
-        success: vec![delete(KeyRange::new(b"/missing", b""))],
+        success: vec![make::v3_delete(KeyRange::new(b"/missing", b""))],
         failure: Vec::new(),
     }))
 }
 
 pub(super) fn put(key: &str, lease: i64) -> Request {
-    Request::Kv(Op::Put(v3::Put {
-        key: key.into(),
-        lease,
-        ..v3::Put::default()
-    }))
-}
-
-pub(super) fn path(key: &str) -> Path {
-    Path::new(key.as_bytes()).expect("the key is a valid path")
+    Request::Kv(make::v3_put(key.into(), Value::default(), lease))
 }
 
 /// Enables authentication, and grants [`USER`] two prefixes, but not the keys between them.

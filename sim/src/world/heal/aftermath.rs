@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::store::v3::{KeyRange, Op, Range, Request};
-use quorate_core::store::{Content, Operation, Path, Put, Settings, Value, When};
+use quorate_core::store::{Operation, Settings, Value};
 
 use super::holder::{call, write};
 use super::{Choice, Cluster};
@@ -18,6 +18,7 @@ use crate::check::{Verdict, Violation, ensure};
 use crate::env::clock::Time;
 use crate::env::file_system::{self, Failure, FileKind};
 use crate::env::network::Direction;
+use crate::make;
 use crate::marks::CoverageMark;
 use crate::rng::Draw;
 
@@ -240,13 +241,8 @@ impl Aftermath {
                 cluster.send_probe(write(Operation::Configure(settings)), leader);
             }
             Action::Write(number) => {
-                let put = Put {
-                    path: Path::root().child(b"_aftermath"),
-                    content: Content::Value(value(number)),
-                    when: When::Always,
-                    ttl: None,
-                };
-                cluster.send_probe(write(Operation::Put(put)), leader);
+                let put = make::set(make::path("/_aftermath"), value(number));
+                cluster.send_probe(write(put), leader);
             }
             Action::Purge(back) => {
                 let purge = call(Some(self.serial), Request::Purge(revision(back)));

@@ -165,7 +165,6 @@ impl Heal {
         Ok(())
     }
 
-    /// Checks that leadership moves, now that only the disk of `full` has no space.
     pub(super) fn await_leader_with_space(
         &self,
         cluster: &mut Cluster<'_>,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::membership::ClusterFormat;
 use quorate_core::session::Renewal;
 use quorate_core::store::v3::{Call, Reply, Request};
-use quorate_core::store::{Consistency, Content, Operation, Path, Put, Store, When};
+use quorate_core::store::{Consistency, Content, Operation, Path, Store, When};
 
 use super::Cluster;
 use super::probe::read;
@@ -13,7 +13,7 @@ use crate::check::Verdict;
 use crate::check::linearizability::Invocation;
 use crate::check::model::Lease;
 use crate::env::clock::Time;
-use crate::world::command;
+use crate::make::{self, command};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timer {
@@ -38,12 +38,11 @@ impl Timer {
         match (self.is_lease, is_grant) {
             (true, true) => call(Some(serial), Request::Grant { id, ttl }),
             (true, false) => call(None, Renewal::new(vec![id]).request()),
-            (false, _) => write(Operation::Put(Put {
-                path: self.path(),
-                content: Content::Value(format!("held {serial}").as_str().into()),
-                when: if is_grant { When::Always } else { When::Exists },
-                ttl: Some(self.ttl),
-            })),
+            (false, _) => {
+                let content = Content::Value(format!("held {serial}").as_str().into());
+                let when = if is_grant { When::Always } else { When::Exists };
+                write(make::put(self.path(), content, when, Some(self.ttl)))
+            }
         }
     }
 

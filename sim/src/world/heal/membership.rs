@@ -64,7 +64,6 @@ impl Heal {
         Ok(())
     }
 
-    /// Adds the reserved machine, promotes all learners and removes `replaced`.
     pub(super) fn replace(&mut self, cluster: &mut Cluster<'_>, replaced: usize) -> Verdict {
         cluster.run_operator()?;
         for node_index in cluster.nodes.indexes_where(|node_index| {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quorate_core::V2Index;
 use quorate_core::replica::Input;
 use quorate_core::store::v3::{Reply, Request};
-use quorate_core::store::{Consistency, Delete, Operation, Path, Scope};
+use quorate_core::store::{Consistency, Path, Scope};
 
 use super::Cluster;
 use super::holder::{Holder, call, read_now, write};
@@ -23,6 +23,7 @@ use crate::check::{Verdict, ensure, liveness, ttl};
 use crate::env::clock::Time;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
+use crate::make;
 use crate::rng::{Draw, Purpose};
 
 const HOLDERS_MAX: usize = 3;
@@ -369,8 +370,7 @@ fn cleanup_requests(cluster: &Cluster<'_>) -> Option<Vec<Invocation>> {
     let paths = paths.flat_map(|path| path.ancestors().chain([path.clone()]).collect::<Vec<_>>());
     let is_top_level = |path: &Path| path.parent().is_some_and(|parent| parent.is_root());
     for path in paths.filter(is_top_level).collect::<BTreeSet<_>>() {
-        let scope = Scope::Tree;
-        requests.push(write(Operation::Delete(Delete { path, scope })));
+        requests.push(write(make::delete(path, Scope::Tree)));
     }
     Some(requests)
 }

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_core::store::{
-    ClientRequest, Command, Consistency, Content, Operation, Path, Put, Query, Value, When,
-};
+use quorate_core::store::{ClientRequest, Consistency, Content, Path, When};
 
 use super::full_disk::FullDisk;
 use super::{Cluster, Heal, Stage};
 use crate::check::linearizability::Invocation;
 use crate::env::clock::Time;
+use crate::make;
 
 /// The number of probes: a write and a read at the leader, then a write and two reads at followers.
 pub(super) const PROBES: u64 = 5;
@@ -19,11 +18,7 @@ pub(super) fn probe_key() -> Path {
 }
 
 pub(super) const fn read(path: Path, consistency: Consistency) -> Invocation {
-    Invocation::Read(Query {
-        path,
-        recursive: false,
-        consistency,
-    })
+    Invocation::Read(make::query(path, consistency))
 }
 
 impl Heal {
@@ -115,16 +110,6 @@ pub(super) fn probe_write(
     value: &str,
     ttl: Option<Duration>,
 ) -> Invocation {
-    let put = Put {
-        path: probe_key(),
-        content: Content::Value(Value::from(value)),
-        when: When::Always,
-        ttl,
-    };
-    let command = Command {
-        client,
-        admitted: None,
-        operation: Operation::Put(put),
-    };
-    Invocation::Write(command.into())
+    let put = make::put(probe_key(), Content::Value(value.into()), When::Always, ttl);
+    Invocation::Write(make::command_with(client, put).into())
 }

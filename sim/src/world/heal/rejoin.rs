@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::space::SpaceLimits;
-use quorate_core::store::{Content, Operation, Path, Put, Value, When};
+use quorate_core::store::Value;
 
 use super::Cluster;
 use super::holder::write;
@@ -17,6 +17,7 @@ use crate::check::linearizability::Invocation;
 use crate::check::{Verdict, ensure};
 use crate::env::clock::{Time, nanos};
 use crate::env::network::Direction;
+use crate::make;
 use crate::marks::CoverageMark;
 use crate::rng::Draw;
 
@@ -159,11 +160,7 @@ impl Rejoin {
             number
         };
         let width = usize::try_from(self.value_bytes).expect("a small value");
-        write(Operation::Put(Put {
-            path: Path::root().child(format!("_load{key}").as_bytes()),
-            content: Content::Value(Value::from(format!("{number:>width$}").as_str())),
-            when: When::Always,
-            ttl: None,
-        }))
+        let value = Value::from(format!("{number:>width$}").as_str());
+        write(make::set(make::path(&format!("/_load{key}")), value))
     }
 }

@@ -19,7 +19,6 @@ impl Cluster<'_> {
             .all(|&node_index| self.nodes[node_index].may_lead())
     }
 
-    /// Finds a request that a client or a member sees as pending at one of `node_indexes`.
     pub(super) fn find_unanswered(&self, node_indexes: &[usize]) -> Option<(usize, String)> {
         let mut clients = self.clients.iter();
         let client = clients.find_map(|client| {

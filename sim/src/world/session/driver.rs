@@ -14,12 +14,13 @@ use super::task::{Flow, Job};
 use crate::check::Verdict;
 use crate::check::linearizability::Invocation;
 use crate::check::session::lease_checked;
+use crate::make::command;
 use crate::trace;
 use crate::trace::event::Event;
 use crate::workload::client::Pending;
 use crate::workload::session::{self as workload, ADMIN};
+use crate::world::Simulation;
 use crate::world::node::PendingRequest;
-use crate::world::{Simulation, command};
 
 impl Simulation {
     pub(in crate::world) fn on_session_event(&mut self, event: SessionEvent) -> Verdict {
@@ -60,7 +61,6 @@ impl Simulation {
             .try_for_each(|id| self.close_task(id))
     }
 
-    /// Removes a task, and closes the v2 watch or the v3 stream that it may have at its member.
     fn close_task(&mut self, id: u64) -> Verdict {
         let Some(task) = self.sessions.tasks.remove(&id) else {
             return Ok(());

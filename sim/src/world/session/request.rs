@@ -6,9 +6,7 @@ use quorate_core::WatchId;
 use quorate_core::session::{
     Authorization, Completion, Credentials, Denial, Need, Permit, Renewal, Step,
 };
-use quorate_core::store::{
-    Access, Auth, Body, Command, Consistency, Operation, Path, Query, Response, v3,
-};
+use quorate_core::store::{Access, Auth, Body, Command, Consistency, Operation, Response, v3};
 use quorate_core::{Index, RequestError};
 
 use super::link::Outgoing;
@@ -16,6 +14,7 @@ use super::task::{Context, Flow};
 use crate::check::linearizability::Invocation;
 use crate::check::session::{Intent, RequestCheck, Submission};
 use crate::check::{Verdict, Violation};
+use crate::make;
 use crate::marks::CoverageMark;
 
 #[derive(Debug)]
@@ -141,11 +140,8 @@ impl Request {
             }
             Step::CatchUp => {
                 self.phase = Phase::CatchingUp;
-                cx.submit(Invocation::Read(Query {
-                    path: Path::root().child(b"_"),
-                    recursive: false,
-                    consistency: Consistency::Linearizable,
-                }));
+                let query = make::query(make::path("/_"), Consistency::Linearizable);
+                cx.submit(Invocation::Read(query));
             }
             Step::Submit(permit) => {
                 cx.mark_if(self.answer.is_some(), CoverageMark::AuthorizedAgain);

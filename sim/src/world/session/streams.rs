@@ -18,7 +18,6 @@ use crate::check::session::{Intent, Login, StreamCheck, StreamRequest, TrueState
 use crate::check::{Verdict, Violation, ensure};
 use crate::marks::CoverageMark;
 
-/// One call of the v3 Watch service.
 #[derive(Debug)]
 pub(super) struct Stream {
     machine: WatchSession,
@@ -73,7 +72,6 @@ impl Stream {
         Ok(Flow::Continue)
     }
 
-    /// Creates or rejects the requested watch, once the permission on its keys is decided.
     pub(super) fn on_authorized(&mut self, cx: &mut Context<'_>, verdict: Result<(), Denial>) {
         let (filter, options) = self.creating.take().expect("a watch was requested");
         if let Some(true_state) = cx.true_state {

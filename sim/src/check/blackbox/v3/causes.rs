@@ -10,8 +10,9 @@ use super::history::{Call, History, Record, Response};
 use super::leases::Leases;
 use super::log::Log;
 use super::order::Order;
-use super::responses::{contenders, created_revision};
+use super::responses::created_revision;
 use crate::check::model::KeyEvent;
+use crate::check::model::prefix_of;
 use crate::check::{Verdict, Violation};
 use crate::env::clock::Time;
 
@@ -121,7 +122,7 @@ fn is_from_lock(record: &Record, events: &[KeyEvent]) -> bool {
         Some(deleted) if event.is_delete && !is_granted => deleted,
         Some(_) => return false,
     };
-    kv.lease == *lease && contenders(name).contains(&kv.key)
+    kv.lease == *lease && prefix_of(name).contains(&kv.key)
 }
 
 /// The ID of the lease, if `events` delete exactly the keys that are attached to one.

@@ -1,12 +1,12 @@
 //! Checks each response against the store's state at its revision (A1), against the events that
 //! watches delivered (A4), and against real-time order (L3).
 
-use quorate_core::store::Value;
-use quorate_core::store::v3::{Error, KeyRange, Op, OpResult, Reply, Request};
+use quorate_core::store::v3::{Error, Op, OpResult, Reply, Request};
 
 use super::history::{Call, Record, Response};
 use super::log::Log;
 use super::order::Order;
+use crate::check::model::prefix_of;
 use crate::check::v3::request::{Access, leases_in};
 use crate::check::{Verdict, Violation, ensure};
 
@@ -59,7 +59,7 @@ pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
         (Call::V3(_), Response::V3(revision, _)) => check_not_stale(*revision),
         (Call::Lock { name, lease }, Response::Locked(revision, key)) => {
             check_not_stale(*revision)?;
-            let contenders = log.scan(*revision, &contenders(name));
+            let contenders = log.scan(*revision, &prefix_of(name));
             let holder = contenders.iter().min_by_key(|kv| kv.create_revision);
             let is_holder = holder.is_some_and(|kv| kv.key == *key && kv.lease == *lease);
             ensure(is_holder, "lock", &[], || {
@@ -110,11 +110,6 @@ fn has_written(result: &OpResult) -> bool {
         OpResult::Delete { deleted, .. } => *deleted > 0,
         OpResult::Txn { results, .. } => results.iter().any(has_written),
     }
-}
-
-/// The keys that queue for the lock `name`: all with the prefix `name/` (`0` follows `/` in ASCII).
-pub(super) fn contenders(name: &Value) -> KeyRange {
-    KeyRange::new(&[name, &b"/"[..]].concat(), &[name, &b"0"[..]].concat())
 }
 
 pub(super) fn leases_of(call: &Call) -> Vec<i64> {

@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use quorate_core::store::v3::{
-    Compare, Delete, Error, KeyRange, KeyValue, Op, OpResult, Put, Range, Relation, Reply, Request,
-    Target, Txn, Watch,
+    Compare, Error, KeyRange, KeyValue, Op, OpResult, Range, Relation, Reply, Request, Target, Txn,
+    Watch,
 };
 
 use super::{Call, Event, History, Response, check};
 use crate::check::testing::id_of;
 use crate::env::clock::Time;
+use crate::make;
 
 const LEASE: i64 = 7;
 
@@ -43,12 +44,7 @@ fn deletion(old: &KeyValue, revision: i64) -> Event {
 }
 
 fn put(kv: &KeyValue) -> Op {
-    Op::Put(Put {
-        key: kv.key.clone(),
-        value: kv.value.clone(),
-        lease: kv.lease,
-        ..Put::default()
-    })
+    make::v3_put(kv.key.clone(), kv.value.clone(), kv.lease)
 }
 
 fn put_result(revision: i64) -> OpResult {
@@ -209,12 +205,8 @@ fn a_transaction_takes_the_right_branch_in_one_revision() {
 #[test]
 fn a_write_without_a_response_takes_effect_at_most_once_and_not_before_it_is_sent() {
     let (a, again) = (created("a", "1", 2, 0), created("a", "1", 4, 0));
-    let delete = Delete {
-        keys: KeyRange::all(),
-        prev_kv: false,
-    };
     let script = || Script::new().unanswered(10, kv_call(put(&a)));
-    let script = || script().unanswered(10, kv_call(Op::Delete(delete.clone())));
+    let script = || script().unanswered(10, kv_call(make::v3_delete(KeyRange::all())));
     let events = [creation(&a), deletion(&a, 3), creation(&again)];
     assert_eq!(script().watch(50, &[]).verdict(), "holds");
     assert_eq!(script().watch(50, &[&events[..2]]).verdict(), "holds");

@@ -3,11 +3,11 @@
 use quorate_core::replica::Input;
 use quorate_core::session::Renewal;
 use quorate_core::store::v3::{self, Call, KeyRange, Op, Request};
-use quorate_core::store::{Delete, Filter, Operation, Scope};
+use quorate_core::store::{Filter, Operation, Scope};
 use quorate_core::{RequestId, V2Index, WatchId};
 
-use crate::world::command;
-use crate::world::drills::requests::{USER, call, compare, delete, path, put, restrict_user};
+use crate::make::{self, command};
+use crate::world::drills::requests::{USER, call, compare, put, restrict_user};
 
 const SIZE: u64 = 1_000;
 const HOT_PUTS: u64 = 30;
@@ -78,11 +78,8 @@ impl Load {
                 script.add_puts(0);
                 script.add_watches(api, false, key);
                 match api {
-                    Api::V2 => script.add_proposal(Operation::Delete(Delete {
-                        path: path("/k"),
-                        scope: Scope::Tree,
-                    })),
-                    Api::V3 => script.add_calls(None, [Request::Kv(delete(all_keys()))]),
+                    Api::V2 => script.add_proposal(make::delete(make::path("/k"), Scope::Tree)),
+                    Api::V3 => script.add_calls(None, [Request::Kv(make::v3_delete(all_keys()))]),
                 }
                 script.events = SIZE;
             }
@@ -160,7 +157,7 @@ impl Script {
             Api::V2 => Input::Watch {
                 watch: WatchId(n + 1),
                 filter: Filter {
-                    path: path(&key(n)),
+                    path: make::path(&key(n)),
                     recursive: false,
                 },
                 // A new cluster skips the first two indexes.

@@ -2,11 +2,11 @@
 
 use quorate_core::Duration;
 use quorate_core::store::v3::{self, KeyRange, Op, Request, Txn};
-use quorate_core::store::{Command, Content, Delete, Operation, Put, Scope, Value, When};
+use quorate_core::store::{Command, Content, Operation, Scope, Value, When};
 
+use crate::make::{self, command};
 use crate::rng::Draw;
-use crate::world::command;
-use crate::world::drills::requests::{compare, delete, path, put, restrict_user};
+use crate::world::drills::requests::{compare, put, restrict_user};
 
 /// The approximate size in the log of one change in a write. Limits and bounds are multiples of it.
 pub(super) const CHANGE_BYTES: usize = 300;
@@ -52,7 +52,7 @@ impl Write {
                 let value = Content::Value(Value::new(&PADDING));
                 with_ttl(&format!("/t/{id}"), value, When::Always)
             }
-            Self::Deletes => txn(vec![delete(KeyRange::new(&PADDING, b"")); changes]),
+            Self::Deletes => txn(vec![make::v3_delete(KeyRange::new(&PADDING, b"")); changes]),
         }
     }
 }
@@ -100,11 +100,11 @@ impl Large {
         let directory = format!("/{id}");
         let (first, end) = (format!("{directory}/"), format!("{directory}0"));
         let keys = KeyRange::new(first.as_bytes(), end.as_bytes());
-        let nothing = delete(KeyRange::new(b"/missing", b""));
+        let nothing = make::v3_delete(KeyRange::new(b"/missing", b""));
         Some(match self {
             Self::RemoveDirectory => remove(&directory),
             Self::ExpireDirectory => with_ttl(&directory, Content::Directory, When::Exists),
-            Self::DeleteRange => txn(vec![delete(keys)]),
+            Self::DeleteRange => txn(vec![make::v3_delete(keys)]),
             Self::RevokeLease => call(Request::Revoke(id)),
             // The lease expires by itself.
             Self::ExpireLease => return None,
@@ -159,28 +159,17 @@ fn txn(success: Vec<Op>) -> Command {
 fn puts(directory: &str, numbers: std::ops::Range<usize>, lease: i64) -> Command {
     let value = Value::new(&PADDING);
     let puts = numbers.map(|n| {
-        Op::Put(v3::Put {
-            key: format!("{directory}/{n}").as_str().into(),
-            value: value.clone(),
-            lease,
-            ..v3::Put::default()
-        })
+        let key = format!("{directory}/{n}");
+        make::v3_put(key.as_str().into(), value.clone(), lease)
     });
     txn(puts.collect())
 }
 
 fn remove(directory: &str) -> Command {
-    command(Operation::Delete(Delete {
-        path: path(directory),
-        scope: Scope::Tree,
-    }))
+    command(make::delete(make::path(directory), Scope::Tree))
 }
 
 fn with_ttl(key: &str, content: Content, when: When) -> Command {
-    command(Operation::Put(Put {
-        path: path(key),
-        content,
-        when,
-        ttl: Some(Duration::from_millis(20)),
-    }))
+    let ttl = Some(Duration::from_millis(20));
+    command(make::put(make::path(key), content, when, ttl))
 }

@@ -48,7 +48,6 @@ impl Budget {
         self.ensure(may_fit, position, "gets memory beyond its level")
     }
 
-    /// A new upload must not overtake one that waits.
     pub(super) fn check_order(&self, position: usize, charge: Charge) -> Verdict {
         let overtakes = self.is_behind(position, charge);
         self.ensure(!overtakes, position, "overtakes a waiting upload")

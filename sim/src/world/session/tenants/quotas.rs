@@ -10,8 +10,8 @@ use quorate_core::store::{Content, Operation, Path, Store, Value};
 
 use crate::check::session::Submission;
 use crate::check::{Verdict, Violation, ensure};
+use crate::make::{self, command};
 use crate::workload::tenants::{DIRECTORIES, ROOT};
-use crate::world::command;
 
 /// What a quota counts for each key or directory, besides its name and value.
 const OVERHEAD_BYTES: usize = 128;
@@ -194,10 +194,7 @@ fn as_v3(write: &Operation) -> Vec<Op> {
     } else if let Operation::Put(put) = write
         && let Content::Value(value) = &put.content
     {
-        vec![crate::workload::tenants::put(
-            put.path.as_key(),
-            value.clone(),
-        )]
+        vec![make::v3_put(put.path.as_key().clone(), value.clone(), 0)]
     } else {
         Vec::new()
     }

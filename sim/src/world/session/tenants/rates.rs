@@ -19,7 +19,7 @@ const BURST_MAX: Duration = Duration::from_millis(1_001);
 /// The memory of a waiting call, without its keys and values.
 const WAITER_BYTES: usize = 500;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Limiter {
     rates: Rates<usize>,
     memory_max: usize,
@@ -72,11 +72,8 @@ impl Bucket {
 impl Limiter {
     pub(super) fn new(draw: &mut Draw) -> Self {
         Self {
-            rates: Rates::default(),
             memory_max: *draw.pick(&[3, 8, 40]) * WAITER_BYTES,
-            version: Index::ZERO,
-            buckets: Vec::new(),
-            claims: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
