@@ -231,7 +231,7 @@ impl Session {
         else {
             return;
         };
-        if self.cursor.is_none() || context.settings.is_once && self.full.is_required {
+        if self.cursor.is_none() || context.settings.is_once && self.full.is_required() {
             // The full backup that follows makes these objects irrelevant.
             context.report.succeed(Task::Check);
             return;
@@ -260,7 +260,7 @@ impl Session {
                 let status = &mut context.report.status;
                 (status.restorable, status.stored) = (listing_start.confirmed, self.confirmed);
                 (status.last_full, status.latest) = (Some(base.mark), Some(end.mark));
-                if !self.needs_full(context) {
+                if self.full_reason(context).is_none() {
                     context.report.succeed(Task::Full);
                 }
             }

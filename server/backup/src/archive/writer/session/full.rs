@@ -25,7 +25,7 @@ const DOWNLOAD_PAUSE_MAX: Duration = Duration::from_secs(60);
 pub(super) struct Full {
     stage: Stage,
     /// Whether a full backup must be taken, whatever the archive holds.
-    pub(super) is_required: bool,
+    is_required: bool,
     /// The oldest state whose full backup was deleted before it had expired. It is cleared once a
     /// marker file for the loss has been stored with a new full backup.
     pub(super) lost: Option<Mark>,
@@ -53,12 +53,26 @@ enum Stage {
     Writing(Moment, Option<Mark>),
 }
 
+pub(super) enum FullReason {
+    Required,
+    LossToRecord,
+    Periodic,
+    Unrestorable,
+    EmptyTimeline,
+    /// No member has the next entries, and a later listing has no state to continue from.
+    StillBlocked,
+}
+
 impl Full {
     pub(super) fn new(is_required: bool) -> Self {
         Self {
             is_required,
             ..Self::default()
         }
+    }
+
+    pub(super) const fn is_required(&self) -> bool {
+        self.is_required
     }
 
     pub(super) const fn awaits_round(&self) -> bool {
@@ -79,22 +93,28 @@ impl Full {
 }
 
 impl Session {
-    pub(super) fn needs_full(&self, context: &Context<'_>) -> bool {
+    pub(super) fn full_reason(&self, context: &Context<'_>) -> Option<FullReason> {
         let is_due = context.now.elapsed >= self.full.due_at && context.stop_at.is_none();
         let blocked_since = self.changes.blocked_since();
-        let is_timeline_empty = self.cursor.is_none();
-        // No member has the next entries, and a later listing has no state to continue from.
-        let is_still_blocked = blocked_since.is_some_and(|at| self.checks.has_listed_since(at));
-        self.full.is_required
-            || self.full.lost.is_some()
-            || is_due && self.checks.is_intact()
-            || self.checks.is_broken()
-            || is_timeline_empty
-            || is_still_blocked
+        if self.full.is_required {
+            Some(FullReason::Required)
+        } else if self.full.lost.is_some() {
+            Some(FullReason::LossToRecord)
+        } else if is_due && self.checks.is_intact() {
+            Some(FullReason::Periodic)
+        } else if self.checks.is_broken() {
+            Some(FullReason::Unrestorable)
+        } else if self.cursor.is_none() {
+            Some(FullReason::EmptyTimeline)
+        } else if blocked_since.is_some_and(|since| self.checks.has_listed_since(since)) {
+            Some(FullReason::StillBlocked)
+        } else {
+            None
+        }
     }
 
     pub(super) fn open_image(&mut self, context: &mut Context<'_>) -> Option<Action> {
-        let (now, is_wanted) = (context.now.elapsed, self.needs_full(context));
+        let (now, is_wanted) = (context.now.elapsed, self.full_reason(context).is_some());
         // No entries are fetched during the request, and it would fail without a quorum. So make it
         // only if the last round reached a member with a quorum, or if there are no rounds yet.
         let is_possible = self.cursor.is_none() || self.changes.member_time_ms.is_some();
