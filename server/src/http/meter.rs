@@ -71,6 +71,10 @@ impl<S> MeteredStream<S> {
         (self.charge).resize_input(2 * self.peak_bytes.saturating_sub(COVERED_BYTES) + output);
     }
 
+    pub(super) fn pause_input(&mut self, duration: Duration) {
+        self.pause = Some(Box::pin(sleep(duration)));
+    }
+
     fn on_http1_input(&mut self, input: &[u8]) -> io::Result<()> {
         let before = (self.connection.0.undelivered_bytes).fetch_add(input.len(), Relaxed);
         self.on_buffered(before + input.len());

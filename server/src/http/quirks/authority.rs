@@ -67,6 +67,8 @@ pub(super) struct Counts {
     pub(super) requests: usize,
     pub(super) trailers: usize,
     pub(super) settings: usize,
+    /// The fields of all scanned header blocks.
+    pub(super) fields: usize,
     last_stream: u32,
 }
 
@@ -234,6 +236,7 @@ impl Rewriter {
             copied = payload.len() - until.len();
         };
         while let field @ [first, ..] = rest {
+            self.counts.fields += 1;
             // The first bits select the representation, and `mask` the bits of its index. In order:
             // an indexed field, a literal that is added to the table, a table size update, and a
             // literal that is not added.

@@ -36,6 +36,11 @@ const READ_BYTES: usize = 4 << 10;
 /// Trailers count as this many frames, because h2 decodes them to a hundred times their size.
 pub(crate) const TRAILERS_FRAMES: usize = UNANSWERED_MAX;
 
+/// Input pauses after trailers if the frames of that read average more fields than this. Otherwise
+/// a hundred such connections would keep a thread decoding, and delay every other request.
+const USUAL_FIELDS_MAX: usize = 100;
+const TRAILERS_PAUSE: Duration = Duration::from_millis(200);
+
 /// Streams that a client may cancel before the server has accepted them; beyond this, h2 closes the
 /// connection. No client can send that many before reading stops.
 pub(crate) const EARLY_RESETS_MAX: usize = 2 * TURN_BYTES / 20;
@@ -184,7 +189,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
         state.stop = polled.is_pending().then_some(Stop::NoInput);
         state.stream.stream.on_buffered(buffered);
         let trailers = (after.trailers - before.trailers) * TRAILERS_FRAMES;
-        unanswered.fetch_add(after.frames - before.frames + trailers, SeqCst);
+        let frames = after.frames - before.frames;
+        unanswered.fetch_add(frames + trailers, SeqCst);
+        if trailers > 0 && after.fields - before.fields > frames * USUAL_FIELDS_MAX {
+            state.stream.stream.pause_input(TRAILERS_PAUSE);
+        }
         if after.settings > before.settings {
             if state.settings.1.elapsed() >= SETTINGS_PERIOD {
                 state.settings = (0, Instant::now());
@@ -279,6 +288,24 @@ mod tests {
         client.write_all(&frames).await.unwrap();
         let read = drive(&stream, stream.share().read(&mut [0; 4096])).await;
         assert!(read.unwrap().is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_trailers_with_very_many_fields_pause_the_input() {
+        for (fields, pause) in [(100, Duration::ZERO), (250, TRAILERS_PAUSE)] {
+            let (mut client, server) = duplex(4096);
+            let stream = PacedStream::new(server, &Connection::default());
+            // Two header blocks on stream 1, with one byte for each field.
+            let head = |length| vec![0, 0, length, 1, 4, 0, 0, 0, 1];
+            let request = [head(0), head(fields), vec![0x90; fields.into()]].concat();
+            let (preface, start) = (vec![0; 24], tokio::time::Instant::now());
+            for mut input in [preface, request, head(0)] {
+                client.write_all(&input).await.unwrap();
+                let read = drive(&stream, stream.share().read_exact(&mut input)).await;
+                read.unwrap().unwrap();
+            }
+            assert_eq!(start.elapsed(), pause);
+        }
     }
 
     #[tokio::test]
