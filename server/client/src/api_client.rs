@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::headers::MEMBERS_VERSION;
 use crate::http1::{Hosts, HttpClient, carrier as build_http_client, causes, is_quorate};
+use crate::watch::etcd_index;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -86,24 +87,13 @@ impl ApiClient {
             let (head, body) = response.into_parts();
             let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
             let body = body.map_err(|error| causes(&*error))?.to_bytes();
-            let index = head.headers.get("X-Etcd-Index");
-            let location = head
-                .headers
-                .get(LOCATION)
-                .filter(|_| head.status.is_redirection());
+            let text = |name: &str| Some(head.headers.get(name)?.to_str().ok()?.to_owned());
             Ok(ApiResponse {
                 status: head.status,
-                location: location
-                    .and_then(|url| url.to_str().ok())
-                    .map(str::to_owned),
+                location: text(LOCATION.as_str()).filter(|_| head.status.is_redirection()),
                 is_quorate: is_quorate(&head.headers),
-                members_version: head
-                    .headers
-                    .get(MEMBERS_VERSION)
-                    .and_then(|version| Some(version.to_str().ok()?.to_owned())),
-                index: index
-                    .and_then(|index| index.to_str().ok()?.parse().ok())
-                    .unwrap_or(0),
+                members_version: text(MEMBERS_VERSION),
+                index: etcd_index(&head.headers).unwrap_or(0),
                 body: serde_json::from_slice(&body).unwrap_or(Value::Null),
             })
         };

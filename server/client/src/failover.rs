@@ -3,7 +3,7 @@
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -26,6 +26,7 @@ use crate::http3::Http3Client;
 use crate::outgoing::{Outgoing, is_probe};
 use crate::pin::{ClusterPin, FRESH_FOR, TwoClusters};
 use crate::request_ids::RequestIds;
+use crate::sync::lock;
 
 /// The default time for a member to begin its response, and the time after which a server error is
 /// returned rather than retried. A member without a leader responds after seven seconds.
@@ -137,9 +138,7 @@ impl Failover {
 
     /// Locks the list of endpoints.
     pub fn endpoints(&self) -> MutexGuard<'_, Endpoints> {
-        self.endpoints
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.endpoints)
     }
 
     /// Replaces the endpoints. New ones are tried after those already known.

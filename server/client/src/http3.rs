@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use std::{fmt, io, mem, thread};
@@ -26,6 +26,7 @@ use crate::attempt::{AttemptError, ResponseBody};
 use crate::connector::{Trust, tls_config};
 use crate::dial::socket_path;
 use crate::quic::{WINDOW_BYTES, transport_config, varint};
+use crate::sync::lock;
 
 /// How long dropping the client waits for its last packets to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -98,7 +99,7 @@ impl Http3Client {
         if url.scheme_str() != Some("https") || socket_path(url).is_some() {
             return Err(io::Error::other("HTTP/3 needs an https URL"));
         }
-        let known = self.connections().get(address).cloned();
+        let known = lock(&self.connections).get(address).cloned();
         if let Some(open) = known.filter(|known| known.quic.close_reason().is_none()) {
             return Ok(open);
         }
@@ -123,8 +124,7 @@ impl Http3Client {
         tokio::spawn(async move { driver.wait_idle().await });
         let quic = Arc::new(quic);
         let connection = Connection { quic, requests };
-        self.connections()
-            .insert(address.to_owned(), connection.clone());
+        lock(&self.connections).insert(address.to_owned(), connection.clone());
         Ok(connection)
     }
 
@@ -142,12 +142,6 @@ impl Http3Client {
             Endpoint::client((any, 0).into())?.connect_with(self.config.clone(), to, host);
         Ok(connecting.map_err(io::Error::other)?.await)
     }
-
-    fn connections(&self) -> MutexGuard<'_, BTreeMap<String, Connection>> {
-        self.connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Http3Client {
@@ -156,7 +150,7 @@ impl Drop for Http3Client {
     /// connection until its idle timeout.
     fn drop(&mut self) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        let connections = mem::take(&mut *self.connections());
+        let connections = mem::take(&mut *lock(&self.connections));
         for Connection { quic, requests } in connections.into_values() {
             let idle = Arc::into_inner(quic).filter(|quic| quic.close_reason().is_none());
             let Some(quic) = idle else { continue };
@@ -186,7 +180,7 @@ struct Eviction<'a> {
 impl Drop for Eviction<'_> {
     fn drop(&mut self) {
         if let Some(address) = &self.address {
-            self.client.connections().remove(address);
+            lock(&self.client.connections).remove(address);
         }
     }
 }

@@ -31,6 +31,7 @@ mod outgoing;
 mod pin;
 pub mod quic;
 mod request_ids;
+mod sync;
 pub mod tcp;
 mod tls_fault;
 pub mod v3;

@@ -6,12 +6,14 @@
 //! only keys.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
+
+use crate::sync::lock;
 
 /// After a longer pause, such as a prompt, another cluster may have taken an endpoint's address.
 pub(crate) const FRESH_FOR: Duration = Duration::from_secs(1);
@@ -47,7 +49,7 @@ struct State {
 impl ClusterPin {
     /// Whether the check of all endpoints has yet to run. If so, the caller must run it.
     pub fn claim_check(&self) -> bool {
-        !std::mem::replace(&mut self.state().has_checked_all, true)
+        !std::mem::replace(&mut lock(&self.0).has_checked_all, true)
     }
 
     /// Runs one probe per endpoint. Each uses a client with this pin, and returns whether its
@@ -68,7 +70,7 @@ impl ClusterPin {
 
     /// The error, if any endpoint has named another cluster.
     pub fn conflict(&self) -> Option<TwoClusters> {
-        self.state().conflict.clone()
+        lock(&self.0).conflict.clone()
     }
 
     /// Compares the ID that `url` has given. 0 means that it has given none.
@@ -76,7 +78,7 @@ impl ClusterPin {
         if id == 0 {
             return Ok(());
         }
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let (pinned, source) = state.pinned.get_or_insert_with(|| (id, url.to_owned()));
         if id != *pinned {
             let error = TwoClusters(
@@ -93,17 +95,13 @@ impl ClusterPin {
     /// Whether `url` must give its ID before a request, because it has not done so for `age_max`.
     /// At first, the only endpoint has nothing to be compared with.
     pub(crate) fn must_ask(&self, url: &str, has_several: bool, age_max: Duration) -> bool {
-        let state = self.state();
+        let state = lock(&self.0);
         let is_confirmed = (state.confirmed.get(url)).is_some_and(|at| at.elapsed() < age_max);
         !is_confirmed && (has_several || state.pinned.is_some())
     }
 
     /// Notes that `url` has failed, so that another process may respond there next.
     pub(crate) fn forget(&self, url: &str) {
-        self.state().confirmed.remove(url);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).confirmed.remove(url);
     }
 }

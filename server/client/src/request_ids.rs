@@ -1,10 +1,12 @@
 //! Issues the request IDs of one client.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use http::HeaderValue;
 use quorate_util::random;
+
+use crate::sync::lock;
 
 #[derive(Debug)]
 pub(super) struct RequestIds {
@@ -37,7 +39,7 @@ impl RequestIds {
     /// The next ID and its header, [`REQUEST`](crate::headers::REQUEST). If write 7 is issued while
     /// 5 is still open, the header ends in `:7:4`.
     pub(super) fn next(self: &Arc<Self>) -> (RequestId, HeaderValue) {
-        let mut issued = self.issued();
+        let mut issued = lock(&self.issued);
         issued.last += 1;
         let sequence = issued.last;
         issued.open.insert(sequence);
@@ -48,15 +50,11 @@ impl RequestIds {
         let header = HeaderValue::try_from(header).expect("digits");
         (RequestId { ids, sequence }, header)
     }
-
-    fn issued(&self) -> MutexGuard<'_, Issued> {
-        self.issued.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for RequestId {
     fn drop(&mut self) {
-        self.ids.issued().open.remove(&self.sequence);
+        lock(&self.ids.issued).open.remove(&self.sequence);
     }
 }
 
