@@ -9,7 +9,7 @@ use quorate_backup::archive::{self, Location, Point};
 use crate::error::{Error, Result};
 use crate::history::neighbors;
 use crate::history::resolve::advice_for_unix_time;
-use crate::output::{errln, printable};
+use crate::output::{self, errln, printable};
 
 #[derive(Args)]
 pub(crate) struct S3Options {
@@ -51,9 +51,7 @@ impl ReadOptions {
 
     /// Writes the state at `point` to `output` as a backup file, and reports which state that is.
     pub(crate) async fn extract(&self, url: &str, point: Point, output: File) -> Result<()> {
-        if let Some(warning) = self.extract_state(url, point, output).await?.users_warning {
-            errln!("Warning: {warning}");
-        }
+        output::warn_all(self.extract_state(url, point, output).await?.users_warning);
         Ok(())
     }
 
@@ -78,9 +76,7 @@ impl ReadOptions {
             return Err(Error::new(format!("{}; {advice}", printable(reason))));
         }
         let restored = restored?;
-        for warning in &restored.warnings {
-            errln!("Warning: {warning}");
-        }
+        output::warn_all(&restored.warnings);
         errln!("Found {}", restored.mark.describe());
         if let Point::Time(_) = point {
             neighbors::print_restored(&restored);

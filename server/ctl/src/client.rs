@@ -240,6 +240,11 @@ impl Client {
         }
     }
 
+    /// Like [`Self::send`], but fails unless the status is a success.
+    pub(crate) async fn execute(&self, request: Request) -> Result<Response> {
+        self.send(request).await?.success()
+    }
+
     pub(crate) async fn open(&self, request: Request) -> Result<http::Response<ResponseBody>> {
         let is_backup = request.target.starts_with("/admin/backup");
         let (mut outgoing, deadline) = self.prepare(request)?;

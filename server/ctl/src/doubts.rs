@@ -6,7 +6,7 @@ use quorate::config::doubts::{closest, pattern};
 use quorate_client::parse_bool;
 
 use crate::options::{VARIABLES, variable};
-use crate::output::{errln, printable};
+use crate::output::{printable, warn_all};
 
 /// The variables of `backup run`, which exist only after `QUORATECTL_`.
 const BACKUP_VARIABLES: &str = "BACKUP_TO BACKUP_RECIPIENT BACKUP_INTERVAL BACKUP_FULL_INTERVAL \
@@ -26,9 +26,7 @@ struct UnknownVariable {
 }
 
 pub(crate) fn warn(doubts: impl IntoIterator<Item = String>) {
-    for doubt in doubts {
-        errln!("Warning: {}", printable(&doubt));
-    }
+    warn_all(doubts.into_iter().map(|doubt| printable(&doubt)));
 }
 
 pub(crate) fn warn_of_pattern(key: &[u8]) {

@@ -65,21 +65,18 @@ fn merge(mut merged: Command, v3: &Command, path: &str) -> Command {
     }
     for command in v3.get_subcommands() {
         let name = command.get_name();
+        let order = 100 + command.get_display_order();
         merged = match merged.find_subcommand(name) {
             Some(_) => {
                 merged.mut_subcommand(name, |it| merge(it, command, &format!("{path} {name}")))
             }
-            None => merged.subcommand(command.clone().display_order(merged_order(command))),
+            None => merged.subcommand(command.clone().display_order(order)),
         };
     }
     if v3.has_subcommands() {
         return merged;
     }
     merged.after_help(format!("`{path} --help` describes the v3 form."))
-}
-
-fn merged_order(command: &Command) -> usize {
-    100 + command.get_display_order()
 }
 
 #[cfg(test)]

@@ -77,10 +77,9 @@ enum Settings {
     Complete,
 }
 
-struct Cluster<'a> {
+struct Cluster {
     client: Client,
     members: Vec<Member>,
-    options: &'a Options,
 }
 
 impl Command {
@@ -129,7 +128,7 @@ impl Command {
                     .client
                     .members_request(Method::PUT, &format!("/{id}"));
                 let request = request.json(&json!({ "peerURLs": peer_urls(&urls)? }));
-                cluster.client.send(request).await?.success()?;
+                cluster.client.execute(request).await?;
                 let text = format!("Updated member with ID {id} in cluster");
                 options.print(&text, &json!({ "updated": id }));
                 Ok(())
@@ -139,7 +138,7 @@ impl Command {
                 let request = cluster
                     .client
                     .members_request(Method::POST, &format!("/{id}/promote"));
-                cluster.client.send(request).await?.success()?;
+                cluster.client.execute(request).await?;
                 options.print(
                     &format!("Promoted member {id} to voter"),
                     &json!({ "promoted": id }),
@@ -151,15 +150,11 @@ impl Command {
     }
 }
 
-impl<'a> Cluster<'a> {
-    async fn connect(options: &'a Options) -> Result<Self> {
+impl Cluster {
+    async fn connect(options: &Options) -> Result<Self> {
         let client = Client::connect(options).await?;
         let members = client.members().await?;
-        Ok(Self {
-            client,
-            members,
-            options,
-        })
+        Ok(Self { client, members })
     }
 
     fn find(&self, name_or_id: &str) -> Result<&Member> {
@@ -182,7 +177,7 @@ impl<'a> Cluster<'a> {
         let leader = self.leader().await.map(|leader| leader.id);
         let leader_id = leader.as_ref().ok();
         let priorities = if self.client.is_quorate() {
-            priorities(self.options, &self.members).await
+            priorities(self.client.options(), &self.members).await
         } else {
             BTreeMap::new()
         };
@@ -213,7 +208,7 @@ impl<'a> Cluster<'a> {
                 document["members"][index]["leaderPriority"] = priority.into();
             }
         }
-        self.options.print(&lines.join("\n"), &document);
+        self.client.options().print(&lines.join("\n"), &document);
         leader
             .map(drop)
             .map_err(|error| Error::new(format!("Failed to get leader:  {error}")))
@@ -257,7 +252,7 @@ impl<'a> Cluster<'a> {
             double_quoted(name),
             double_quoted(&initial_cluster),
         );
-        self.options.print(
+        self.client.options().print(
             &text,
             &json!({ "added": added, "initialCluster": initial_cluster }),
         );
@@ -268,16 +263,12 @@ impl<'a> Cluster<'a> {
         let request = self
             .client
             .members_request(Method::DELETE, &format!("/{id}"));
-        self.client
-            .send(request)
-            .await
-            .and_then(Response::success)
-            .map_err(|error| {
-                Error::new(format!(
-                    "Received an error trying to remove member {id}: {error}"
-                ))
-            })?;
-        self.options.print(
+        self.client.execute(request).await.map_err(|error| {
+            Error::new(format!(
+                "Received an error trying to remove member {id}: {error}"
+            ))
+        })?;
+        self.client.options().print(
             &format!("Removed member {id} from cluster"),
             &json!({ "removed": id }),
         );
@@ -286,7 +277,7 @@ impl<'a> Cluster<'a> {
 }
 
 impl Replace {
-    async fn run(self, cluster: &mut Cluster<'_>) -> Result<()> {
+    async fn run(self, cluster: &mut Cluster) -> Result<()> {
         // A removal cannot be undone, so every check comes first.
         let old = cluster.find(&self.member)?.clone();
         cluster.members.retain(|member| member.id != old.id);

@@ -510,12 +510,9 @@ mod tests {
 
     #[test]
     fn endpoints_become_urls() {
-        assert_eq!(endpoint_url("a:1").expect("valid"), "http://a:1");
-        assert_eq!(
-            endpoint_url(" https://[::1]:1/").expect("valid"),
-            "https://[::1]:1"
-        );
         for (given, url) in [
+            ("a:1", "http://a:1"),
+            (" https://[::1]:1/", "https://[::1]:1"),
             ("unix:kv.sock", "unix://kv.sock"),
             ("unixs:///run/kv.sock", "unixs:///run/kv.sock"),
             ("unix:1", "http://unix:1"),

@@ -38,11 +38,7 @@ pub(crate) fn text(bytes: &[u8]) {
 
 pub(crate) fn raw(bytes: &[u8]) {
     let mut stdout = io::stdout().lock();
-    exit_on_error(stdout.write_all(bytes).and_then(|()| stdout.flush()));
-}
-
-fn exit_on_error(written: io::Result<()>) {
-    match written {
+    match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
             process::exit(BROKEN_PIPE.into())
@@ -56,6 +52,12 @@ fn exit_on_error(written: io::Result<()>) {
 
 pub(crate) fn stderr_line(line: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{}", printable_lines(&line.to_string()));
+}
+
+pub(crate) fn warn_all(warnings: impl IntoIterator<Item = impl fmt::Display>) {
+    for warning in warnings {
+        errln!("Warning: {warning}");
+    }
 }
 
 pub(crate) fn json(value: &impl Serialize) {

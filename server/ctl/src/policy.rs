@@ -108,9 +108,8 @@ impl Policy {
 
     pub(crate) async fn with_transport(mut self, options: &Options) -> Result<Self> {
         if options.cert_file.is_some() {
-            let mut anonymous = options.clone();
+            let mut anonymous = options.anonymous();
             (anonymous.cert_file, anonymous.key_file) = (None, None);
-            anonymous.username = None;
             let client = Client::new(&anonymous).await?;
             self.needs_certificate = true;
             for url in client.seeds() {

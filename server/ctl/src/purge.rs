@@ -70,7 +70,7 @@ impl Purge {
             body["through"] = json!(preview.through);
         }
         let request = Request::new(Method::POST, PATH).json(&body);
-        let purge: Committed = client.send(request).await?.success()?.json()?;
+        let purge: Committed = client.send(request).await?.json()?;
         errln!(
             "Removed the history through revision {}. Waiting for each member to erase its copies.",
             printable(&purge.through)
@@ -114,7 +114,7 @@ async fn preview(client: &Client, revision: &str) -> Result<Preview> {
         let message = "this server cannot purge; upgrade all members to a release that can";
         return Err(Error::new(message).with_exit(exit::REQUEST_FAILED));
     }
-    response.success()?.json()
+    response.json()
 }
 
 fn confirm(preview: &Preview) -> Result<()> {

@@ -61,7 +61,8 @@ impl Metrics {
             (stored, _) => stored.unwrap_or(self.started).age(now).as_secs_f64(),
         };
         let event = |moment: Option<Moment>| moment.map_or(0.0, |it| seconds(it.unix_ms));
-        let gauges = [
+        let mut registry = Registry::with_prefix("quorate_backup");
+        for (name, help, value) in [
             (
                 "restorable_timestamp_seconds",
                 "A check has found that every write before this time can be restored",
@@ -92,8 +93,10 @@ impl Metrics {
                 "When this process last moved to another cluster, or found a rollback",
                 event(status.last_cluster_change),
             ),
-        ];
-        let numbers = [
+        ] {
+            registry.register(name, help, ConstGauge::new(value));
+        }
+        for (name, help, value) in [
             (
                 "revision",
                 "The last v3 revision that is stored",
@@ -104,8 +107,10 @@ impl Metrics {
                 "Endpoints that serve another cluster",
                 status.foreign_endpoints.try_into().unwrap_or(i64::MAX),
             ),
-        ];
-        let counters = [
+        ] {
+            registry.register(name, help, ConstGauge::new(value));
+        }
+        for (name, help, value) in [
             (
                 "written_bytes",
                 "Size of the objects written",
@@ -121,15 +126,7 @@ impl Metrics {
                 "Failed full backups and deletions",
                 status.full_failures,
             ),
-        ];
-        let mut registry = Registry::with_prefix("quorate_backup");
-        for (name, help, value) in gauges {
-            registry.register(name, help, ConstGauge::new(value));
-        }
-        for (name, help, value) in numbers {
-            registry.register(name, help, ConstGauge::new(value));
-        }
-        for (name, help, value) in counters {
+        ] {
             registry.register(name, help, ConstCounter::new(value));
         }
         registry

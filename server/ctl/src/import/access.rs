@@ -19,10 +19,9 @@ const OVERRIDE: &str = "or pass --allow-wider-access";
 const FINDINGS_MAX: usize = 5;
 
 pub(super) struct AccessCheck {
-    source: Policy,
+    pub(super) source: Policy,
+    /// If its rules could not all be read, it is assumed to allow everything.
     target: Policy,
-    /// Whether the target's rules could be read. If not, it is assumed to allow everything.
-    knows_target: bool,
     /// The target's users whose access is compared, by name. A guest is the user `None`.
     users: Vec<String>,
 }
@@ -34,8 +33,7 @@ impl AccessCheck {
         }
         let importer = user_name(target.options());
         let mut target = Policy::read(target, &[]).await?;
-        let knows_target = target.is_complete;
-        if !knows_target {
+        if !target.is_complete {
             target.auth = Arc::default();
         }
         // The target's administrators are skipped, because they can grant themselves any access.
@@ -47,12 +45,7 @@ impl AccessCheck {
             users: users.cloned().collect(),
             source,
             target,
-            knows_target,
         }))
-    }
-
-    pub(super) fn set_source(&mut self, source: Policy) {
-        self.source = source;
     }
 
     pub(super) fn without_users(self) -> Self {
@@ -63,7 +56,7 @@ impl AccessCheck {
     }
 
     pub(super) const fn knows_target(&self) -> bool {
-        self.knows_target
+        self.target.is_complete
     }
 
     pub(super) fn check<'a>(&self, keys: impl IntoIterator<Item = &'a [u8]>) -> Result<()> {
@@ -71,7 +64,7 @@ impl AccessCheck {
         if findings.is_empty() {
             return Ok(());
         }
-        if !self.knows_target {
+        if !self.knows_target() {
             return Err(Error::new(format!(
                 "the source restricts access, and only root can check that this cluster does too. \
                  Import with --username root, {OVERRIDE}"
@@ -269,7 +262,6 @@ mod tests {
         let check = AccessCheck {
             source: source.clone(),
             target: target.clone(),
-            knows_target: true,
             users: vec!["app".into()],
         };
         check.check([key.as_bytes()]).is_err()

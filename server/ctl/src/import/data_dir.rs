@@ -49,9 +49,7 @@ impl Conversion {
         let source = etcd::read_data_dir(data_dir, &reading, |bytes| progress.inc(bytes));
         progress.finish_and_clear();
         let contents = source.map_err(Error::new)?.contents;
-        for warning in &contents.warnings {
-            errln!("Warning: {warning}");
-        }
+        output::warn_all(&contents.warnings);
         if quorate_runtime::is_formatted(&data_dir.join(etcd::CONVERTED)) {
             errln!(
                 "Warning: quorate has run on this directory, and etcd's files lack its writes; to \

@@ -85,20 +85,9 @@ pub(crate) struct Import {
 
 impl Import {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
-        doubts::warn_of_pattern(self.prefix().unwrap_or_default());
+        doubts::warn_of_pattern(self.prefix());
         if let Some(urls) = &self.from_v3 {
-            let migration = v3::Migration {
-                prefix: self.prefix().unwrap_or_default(),
-                dry_run: self.dry_run,
-                overwrite: self.overwrite,
-                prune: self.prune,
-                allow_wider_access: self.allow_wider_access,
-                follow: self.remote.follow && !self.dry_run,
-                skip_users: self.remote.skip_users,
-            };
-            return migration
-                .run(&self.remote.options(urls, options), options)
-                .await;
+            return self.copy_v3(urls, options).await;
         }
         match (&self.file, &self.from, &self.from_data_dir) {
             (Some(file), ..) => self.copy_file(file, options).await,
@@ -114,12 +103,13 @@ impl Import {
         }
     }
 
-    fn prefix(&self) -> Option<&[u8]> {
-        self.prefix.as_deref().map(OsStr::as_encoded_bytes)
+    fn prefix(&self) -> &[u8] {
+        self.prefix.as_deref().map_or(&[], OsStr::as_encoded_bytes)
     }
 
     fn subtree(&self) -> Result<Option<Path>> {
-        let path = self.prefix().map(tree::parse_path).transpose();
+        let prefix = self.prefix.as_deref().map(OsStr::as_encoded_bytes);
+        let path = prefix.map(tree::parse_path).transpose();
         path.map_err(|error| Error::new(format!("invalid --prefix: {error}")))
     }
 
@@ -152,10 +142,7 @@ impl Import {
             (path.unwrap_or_else(|| common_root(&nodes)), subtree)
         } else {
             keys.extend(file_keys::flatten(&std::mem::take(&mut nodes)));
-            (
-                Path::root(),
-                Subtree::new(self.prefix().unwrap_or_default()),
-            )
+            (Path::root(), Subtree::new(self.prefix()))
         };
         nodes.retain(|path, _| contains(&root, path));
         keys.retain(|key, entry| subtree.contains(key) && entry.ttl != Some(0));
@@ -377,21 +364,13 @@ fn print_result(nodes: &Tree, v3_keys: usize, options: &Options) {
 }
 
 fn print_plan(plan: &Plan, keys: Option<&KeyPlan<'_>>, index: Option<u64>, options: &Options) {
-    let text = |path: &Path| output::escape_invalid(path);
-    let mut deletes: Vec<_> = plan.deletes.iter().map(text).collect();
-    let mut writes: Vec<_> = plan
-        .puts
-        .iter()
-        .chain(&plan.directory_ttls)
-        .map(|(path, _)| text(path))
-        .collect();
+    let text = output::escape_invalid;
+    let mut deletes: Vec<_> = plan.deletes.iter().map(|path| text(path)).collect();
+    let written = plan.puts.iter().chain(&plan.directory_ttls);
+    let mut writes: Vec<_> = written.map(|(path, _)| text(path)).collect();
     if let Some(keys) = keys {
-        deletes.extend(keys.deletes.iter().map(|key| output::escape_invalid(key)));
-        writes.extend(
-            keys.writes
-                .iter()
-                .map(|(key, _)| output::escape_invalid(key)),
-        );
+        deletes.extend(keys.deletes.iter().map(|key| text(key)));
+        writes.extend(keys.writes.iter().map(|(key, _)| text(key)));
     }
     writes.sort();
     writes.dedup();

@@ -6,8 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use http::Method;
 use quorate_backup::tree::{Entry, Tree};
-use quorate_client::ClusterPin;
-use quorate_client::etcd_index;
+use quorate_client::{ClusterPin, etcd_index};
 use quorate_core::store::{Path, hidden};
 
 use super::access::AccessCheck;

@@ -142,11 +142,7 @@ async fn send(client: Client, path: Path, write: Write, now: u64) -> Result<()> 
             &[KEY_NOT_FOUND],
         ),
     };
-    match client
-        .send(request)
-        .await
-        .and_then(|response| response.success())
-    {
+    match client.execute(request).await {
         Err(error) if !error.code().is_some_and(|code| harmless.contains(&code)) => {
             Err(Error::new(format!(
                 "cannot write {path}: {error}. The import is incomplete; repeat it with --overwrite"

@@ -15,7 +15,7 @@ use super::summary::Summary;
 use crate::atomic_file::{AtomicFile, in_file};
 use crate::error::{Error, Result};
 use crate::options::Options;
-use crate::output::{self, errln};
+use crate::output;
 
 #[derive(Args)]
 pub(crate) struct Convert {
@@ -65,9 +65,7 @@ impl Convert {
         }
         let summary = Summary::of_file(file.temporary.path())?;
         file.commit()?;
-        for limitation in limitations {
-            errln!("Warning: {limitation}");
-        }
+        output::warn_all(limitations);
         summary.print(options.is_json());
         Ok(())
     }

@@ -17,14 +17,15 @@ use crate::client::{Client, Request};
 use crate::error::{Error, Result};
 
 /// A backup may take any time as long as data keeps arriving.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Download {
     /// The age of the state, if no quorum has confirmed it.
     pub(super) age: Option<Duration>,
     body: ResponseBody,
     unread: Bytes,
-    copy: Option<File>,
+    /// Receives every byte that is read.
+    pub(super) copy: Option<File>,
 }
 
 pub(crate) async fn start(client: &Client) -> Result<Download> {
@@ -60,13 +61,6 @@ impl Download {
             body,
             unread: Bytes::new(),
             copy: None,
-        }
-    }
-
-    pub(super) fn copy_to(self, file: File) -> Self {
-        Self {
-            copy: Some(file),
-            ..self
         }
     }
 

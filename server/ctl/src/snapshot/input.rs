@@ -12,7 +12,7 @@ use quorate_backup::format::{self, Contents, Reader};
 use crate::atomic_file::in_file;
 use crate::error::Result;
 use crate::file_kind;
-use crate::output::errln;
+use crate::output::{self, errln};
 
 #[derive(Args)]
 pub(crate) struct InputFile {
@@ -66,9 +66,7 @@ impl Input {
             }
             let snapshot = SnapshotFile::open(file.into_inner(), metadata.mtime(), needs_checksum);
             let snapshot = snapshot.map_err(in_file(path))?;
-            for warning in &snapshot.contents.warnings {
-                errln!("Warning: {warning}");
-            }
+            output::warn_all(&snapshot.contents.warnings);
             return Ok(Self::Etcd(snapshot));
         }
         match (file_kind::advice(start), Reader::new(file)) {

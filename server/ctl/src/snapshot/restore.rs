@@ -81,9 +81,7 @@ impl Restore {
     pub(crate) async fn run(mut self, options: &Options) -> Result<()> {
         // Scripts pass unset variables, which etcd takes as the default.
         for path in [&mut self.data_dir, &mut self.wal_dir] {
-            if path.as_ref().is_some_and(|it| it.as_os_str().is_empty()) {
-                *path = None;
-            }
+            path.take_if(|it| it.as_os_str().is_empty());
         }
         let mut restore = RestoreOptions::default();
         restore.cluster = self.members()?.map(|members| (self.name.clone(), members));

@@ -56,7 +56,7 @@ impl Save {
             None => io::stdout().as_fd().try_clone_to_owned()?.into(),
         };
         let save = async {
-            let Some(download) = download else {
+            let Some(mut download) = download else {
                 let data_dir = self.data_dir.clone().unwrap_or_default();
                 // The system's temporary directory is often small.
                 let scratch = match &file {
@@ -66,7 +66,7 @@ impl Save {
                 return read_directory(data_dir, &scratch, output).await;
             };
             let age = download.age;
-            let download = download.copy_to(output);
+            download.copy = Some(output);
             let summary = download.process(|body| Summary::read(Reader::new(body)?, "Saving"));
             Ok((summary.await?, age))
         };
@@ -79,13 +79,11 @@ impl Save {
         let (mut summary, age) = saved.map_err(failed)?;
         file.map(AtomicFile::commit).transpose()?;
         // A state that no quorum has confirmed is not reported to the members as a backup.
-        if age.is_none() {
-            crate::client::confirm_save(options).await;
+        match age {
+            Some(age) => warn_unconfirmed(age),
+            None => crate::client::confirm_save(options).await,
         }
-        if let Some(age) = age {
-            summary.age_seconds = Some(age.as_secs());
-            warn_unconfirmed(age);
-        }
+        summary.age_seconds = age.map(|age| age.as_secs());
         if !is_piped {
             errln!("Snapshot saved at {path}");
             summary.print(options.is_json());

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crossterm::style::Attribute::{self, Bold, Reset, Reverse};
+
 use super::cluster::Cluster;
 use super::tables::{self, Grid, Table};
 use super::view::View;
@@ -30,13 +32,6 @@ const KEY_WIDTH_MIN: usize = 16;
 const GAP: &str = "  ";
 const ELLIPSIS: char = '…';
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Style {
-    Plain,
-    Bold,
-    Reverse,
-}
-
 /// Returns at most `height` lines, each padded to `width`. `age` is that of the last report, and
 /// `error` says why the next one failed.
 pub(super) fn screen(
@@ -44,28 +39,28 @@ pub(super) fn screen(
     age: Duration,
     error: Option<&str>,
     (width, height): (usize, usize),
-) -> Vec<(Style, String)> {
+) -> Vec<(Attribute, String)> {
     let mut lines = vec![status(view, age, error)];
     // The members get up to half of the other lines, with an empty one below them.
     let spare = height.saturating_sub(FIXED_LINES) / 2;
     if spare >= 3 && !view.cluster.members.is_empty() {
         lines.extend(members(&view.cluster, width).into_iter().take(spare - 1));
-        lines.push((Style::Plain, String::new()));
+        lines.push((Reset, String::new()));
     }
     let grid = view.grid();
     let page = (height + 1).saturating_sub(FIXED_LINES + lines.len());
     view.scroll(grid.rows.len(), page);
-    lines.push((Style::Plain, title(view, grid.rows.len(), width)));
+    lines.push((Reset, title(view, grid.rows.len(), width)));
     let (headings, mut rows) = fit(&grid, view.order, width);
     if let Some((style, _)) = rows.get_mut(view.selected) {
-        *style = Style::Reverse;
+        *style = Reverse;
     } else if view.opened.is_some() {
-        rows.push((Style::Plain, "None is among the heaviest requests.".into()));
+        rows.push((Reset, "None is among the heaviest requests.".into()));
     }
     lines.push(headings);
     lines.extend(rows.into_iter().skip(view.first));
-    lines.resize(height.saturating_sub(1), (Style::Plain, String::new()));
-    lines.push((Style::Bold, hints(view)));
+    lines.resize(height.saturating_sub(1), (Reset, String::new()));
+    lines.push((Bold, hints(view)));
     lines.truncate(height);
     for (_, text) in &mut lines {
         *text = cut(&escape(text), width);
@@ -74,12 +69,12 @@ pub(super) fn screen(
     lines
 }
 
-fn status(view: &View, age: Duration, error: Option<&str>) -> (Style, String) {
+fn status(view: &View, age: Duration, error: Option<&str>) -> (Attribute, String) {
     if error.is_some() || age >= OUTDATED_AFTER {
         let cause = error.unwrap_or("no response").replace('\n', " ");
         let seconds = age.as_secs();
         return (
-            Style::Reverse,
+            Reverse,
             format!("No report for {seconds} s, retrying: {cause}"),
         );
     }
@@ -88,23 +83,23 @@ fn status(view: &View, age: Duration, error: Option<&str>) -> (Style, String) {
         tables::summary(&view.cluster, view.ago),
     );
     match members.iter().filter(|it| it.error.is_some()).count() {
-        _ if members.is_empty() => (Style::Plain, "Connecting".into()),
-        0 => (Style::Plain, summary),
+        _ if members.is_empty() => (Reset, "Connecting".into()),
+        0 => (Reset, summary),
         unknown => (
-            Style::Reverse,
+            Reverse,
             format!("{} unknown. {summary}", counted(unknown, "member")),
         ),
     }
 }
 
-fn members(cluster: &Cluster, width: usize) -> Vec<(Style, String)> {
+fn members(cluster: &Cluster, width: usize) -> Vec<(Attribute, String)> {
     let mut grid = Grid::of_members(cluster.members.iter().filter(|it| it.error.is_none()));
     grid.headings.rotate_left(1);
     grid.rows.iter_mut().for_each(|cells| cells.rotate_left(1));
     let (headings, known) = fit(&grid, "", width);
     let unknown = cluster.members.iter().filter_map(|it| {
         Some((
-            Style::Plain,
+            Reset,
             format!("{} is unknown: {}", it.name, it.error.as_ref()?),
         ))
     });
@@ -147,7 +142,7 @@ fn hints(view: &View) -> String {
 
 /// Lays out the headings and rows of a grid whose last column has the names. Those get up to two
 /// thirds of the width before other columns are left out. The column `order` is kept longest.
-fn fit(grid: &Grid, order: &str, width: usize) -> ((Style, String), Vec<(Style, String)>) {
+fn fit(grid: &Grid, order: &str, width: usize) -> ((Attribute, String), Vec<(Attribute, String)>) {
     let headings = Vec::from_iter(grid.headings.iter().map(|&it| it.to_owned()));
     let widest = |column: usize| {
         let rows = grid.rows.iter().chain([&headings]);
@@ -178,8 +173,8 @@ fn fit(grid: &Grid, order: &str, width: usize) -> ((Style, String), Vec<(Style, 
         let name = shorten_key(&cells[names], width - total(&columns));
         (style, numbers.chain([name]).collect())
     };
-    let rows = grid.rows.iter().map(|cells| line(Style::Plain, cells));
-    (line(Style::Bold, &headings), rows.collect())
+    let rows = grid.rows.iter().map(|cells| line(Reset, cells));
+    (line(Bold, &headings), rows.collect())
 }
 
 /// Shortens the key in a request's name, so that the client stays visible. The key keeps its end,
@@ -282,7 +277,7 @@ mod tests {
             view.on_key(key);
             lines = screen(view, Duration::ZERO, None, (80, 24));
         }
-        let selected = lines[1..].iter().find(|it| it.0 == Style::Reverse);
+        let selected = lines[1..].iter().find(|it| it.0 == Reverse);
         let selected = selected.map(|it| it.1.trim().to_owned());
         (
             lines.into_iter().map(|it| it.1 + "\n").collect(),

@@ -20,7 +20,7 @@ use tokio::sync::mpsc::{self, Sender};
 use tokio::time::sleep;
 
 use super::cluster::Cluster;
-use super::layout::{self, Style};
+use super::layout;
 use super::view::View;
 use crate::client::{Client, Request};
 use crate::error::{Error, Result};
@@ -146,12 +146,7 @@ fn draw(view: &mut View, age: Duration, failure: Option<&Error>) -> io::Result<(
     let lines = layout::screen(view, age, error.as_deref(), (width.into(), height.into()));
     // One write for the whole screen avoids flicker.
     let mut bytes = Vec::new();
-    for (y, (style, text)) in (0..height).zip(lines) {
-        let attribute = match style {
-            Style::Plain => Attribute::Reset,
-            Style::Bold => Attribute::Bold,
-            Style::Reverse => Attribute::Reverse,
-        };
+    for (y, (attribute, text)) in (0..height).zip(lines) {
         queue!(bytes, MoveTo(0, y), Clear(ClearType::CurrentLine))?;
         queue!(
             bytes,

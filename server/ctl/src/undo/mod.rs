@@ -118,9 +118,7 @@ impl Undo {
         };
         report.plan(&edits, lines_max);
         let mut problems = volumes::find_lost(&client, &writes).await?;
-        for problem in &problems {
-            errln!("Warning: {problem}");
-        }
+        output::warn_all(&problems);
         let mut result = Ok(());
         if !self.dry_run && !writes.is_empty() {
             if !self.yes {

@@ -26,12 +26,12 @@ pub(super) async fn check(
 ) -> Result<(), CallError> {
     let in_flight = requests_max(restored.iter().map(|it| it.0));
     let check = |(edit, written)| check_key(client, edit, written);
-    pipeline::run(restored, in_flight, check, |(edit, _), outcome| {
+    let report = |(edit, _), outcome| {
         if let Some(outcome) = outcome {
             report(edit, outcome);
         }
-    })
-    .await
+    };
+    pipeline::run(restored, in_flight, pipeline::is_timeout, check, report).await
 }
 
 async fn check_key(

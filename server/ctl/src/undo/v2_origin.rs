@@ -15,7 +15,7 @@ use super::pipeline;
 use super::plan::{Edit, Expiry, Origin, State};
 use super::write::requests_max;
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::event::Event;
 use crate::history::filter::KeyFilter;
 use crate::history::pages::{Next, Pages};
@@ -85,7 +85,8 @@ impl<'a> V2Keys<'a> {
 
     pub(super) async fn refresh(&self) -> Result<()> {
         let refresh = |(path, target)| self.refresh_key(path, target);
-        pipeline::run(&self.puts, self.requests_max, refresh, |_, ()| {}).await
+        let (puts, in_flight) = (&self.puts, self.requests_max);
+        pipeline::run(puts, in_flight, Error::is_transient, refresh, |_, ()| {}).await
     }
 
     /// Does nothing if another client has changed the key.

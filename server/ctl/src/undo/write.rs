@@ -97,7 +97,8 @@ pub(super) async fn apply<'a>(
             }
         }
     };
-    pipeline::run(edits, requests_max(edits.iter().copied()), attempt, report).await
+    let in_flight = requests_max(edits.iter().copied());
+    pipeline::run(edits, in_flight, pipeline::is_timeout, attempt, report).await
 }
 
 async fn write(client: &Client, edit: &Edit, lease: i64) -> Result<Outcome, CallError> {

@@ -134,10 +134,8 @@ impl<'a> Collection<'a> {
     }
 
     async fn remove(&self, name: &str, confirmation: &str) -> Result<()> {
-        self.client
-            .send(self.request(Method::DELETE, name))
-            .await?
-            .success()?;
+        let request = self.request(Method::DELETE, name);
+        self.client.execute(request).await?;
         self.options
             .print(confirmation, &json!({ "removed": name }));
         Ok(())
@@ -296,10 +294,8 @@ impl AuthCommand {
             errln!("Note: using v3, because {reason}; `--api v2 auth enable` admits guests");
             return Err(Error::needs_v3());
         }
-        client
-            .send(Request::new(method, "/v2/auth/enable"))
-            .await?
-            .success()?;
+        let request = Request::new(method, "/v2/auth/enable");
+        client.execute(request).await?;
         options.print(
             confirmation,
             &json!({ "enabled": matches!(self, Self::Enable) }),

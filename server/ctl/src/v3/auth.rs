@@ -101,7 +101,7 @@ where
     R: Rpc<Response: Response>,
 {
     context.printer.require(Format::USUAL)?;
-    let response = context.connect().await?.call(request).await?;
+    let response = context.call(request).await?;
     context.printer.confirmation(&response, line);
     Ok(())
 }
@@ -167,11 +167,7 @@ impl UserCommand {
             }
             Self::List => {
                 printer.require(&[Format::Protobuf])?;
-                let list = context
-                    .connect()
-                    .await?
-                    .call(pb::AuthUserListRequest {})
-                    .await?;
+                let list = context.call(pb::AuthUserListRequest {}).await?;
                 printer.response(
                     &list,
                     |text| list.users.iter().for_each(|it| text.line(it)),
@@ -266,11 +262,7 @@ impl RoleCommand {
             }
             Self::Get { name } => show_role(&context.connect().await?, printer, &name).await,
             Self::List => {
-                let list = context
-                    .connect()
-                    .await?
-                    .call(pb::AuthRoleListRequest {})
-                    .await?;
+                let list = context.call(pb::AuthRoleListRequest {}).await?;
                 let simple = |text: &mut Text| list.roles.iter().for_each(|it| text.line(it));
                 printer.response(&list, simple, |text| {
                     let quoted = list.roles.iter().map(|role| go::quote(role.as_bytes()));

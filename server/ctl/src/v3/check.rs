@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::parse_duration;
-use quorate_client::v3::{Client, KeyRange};
+use quorate_client::v3::KeyRange;
 use quorate_load::{Api, Generator, Plan, Report, Target, Workload};
 use quorate_proto as pb;
 use tokio::runtime::Handle;
@@ -239,7 +239,11 @@ impl Flags {
         ending?;
         if self.auto_compact {
             let header = client.call(first_key).await?.header;
-            compact(&client, header.unwrap_or_default().revision).await?;
+            let (revision, physical) = (header.unwrap_or_default().revision, true);
+            outln!("Compacting with revision {revision}");
+            let request = pb::CompactionRequest { revision, physical };
+            client.call(request).await?;
+            outln!("Compacted with revision {revision}");
         }
         if self.auto_defrag {
             for url in client.urls() {
@@ -250,16 +254,6 @@ impl Flags {
         }
         Ok(result)
     }
-}
-
-async fn compact(client: &Client, revision: i64) -> Result<()> {
-    outln!("Compacting with revision {revision}");
-    let physical = true;
-    client
-        .call(pb::CompactionRequest { revision, physical })
-        .await?;
-    outln!("Compacted with revision {revision}");
-    Ok(())
 }
 
 #[cfg(test)]

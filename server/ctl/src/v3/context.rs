@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::parse_bool;
-use quorate_client::v3::Client;
+use quorate_client::v3::{Client, Rpc};
 
 use super::print::{Format, Printer};
 use crate::error::{Error, Result, exit};
@@ -258,5 +258,9 @@ impl Context {
         let login = client.log_in().await;
         login.map_err(|error| Error::from(error).with_exit(exit::NO_CONNECTION))?;
         Ok(client)
+    }
+
+    pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response> {
+        Ok(self.connect().await?.call(request).await?)
     }
 }

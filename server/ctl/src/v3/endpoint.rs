@@ -82,14 +82,9 @@ type Target = (String, Client);
 async fn targets(context: &Context, whole_cluster: bool) -> Result<Vec<Target>> {
     let client = context.client().await?;
     if !whole_cluster {
-        let names = context
-            .names
-            .iter()
-            .map(Some)
-            .chain(std::iter::repeat(None));
-        let urls = client.urls().iter().zip(names);
-        let targets = urls.map(|(url, name)| (name.unwrap_or(url).clone(), client.at(url)));
-        return Ok(targets.collect());
+        let mut names = context.names.iter();
+        let target = |url| (names.next().unwrap_or(url).clone(), client.at(url));
+        return Ok(client.urls().iter().map(target).collect());
     }
     let list = known_members(&client).await.map_err(|error| {
         Error::new(format!(

@@ -140,8 +140,7 @@ impl Command {
                     io::stdin().read_to_end(&mut value)?;
                     put.value = (!value.is_empty()).then(|| OsString::from_vec(value));
                 }
-                let request = put.request()?;
-                let response = context.connect().await?.call(request).await?;
+                let response = context.call(put.request()?).await?;
                 print_put(printer, &response);
             }
             Self::Get(get) => {
@@ -171,8 +170,7 @@ impl Command {
                 }
             }
             Self::Del(del) => {
-                let request = del.request()?;
-                let response = context.connect().await?.call(request).await?;
+                let response = context.call(del.request()?).await?;
                 if response.deleted == 0 {
                     doubts::warn_of_pattern(del.keys.key.as_encoded_bytes());
                 }
@@ -273,7 +271,7 @@ impl Compaction {
         let revision = integer(&self.revision, 10).map_err(Error::new)?;
         let physical = self.physical;
         let request = pb::CompactionRequest { revision, physical };
-        context.connect().await?.call(request).await?;
+        context.call(request).await?;
         outln!("compacted revision {revision}");
         Ok(())
     }

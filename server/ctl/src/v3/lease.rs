@@ -5,14 +5,13 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
-use prost::Message;
 use quorate_client::v3::CallError;
 use quorate_proto as pb;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::context::Context;
 use super::input::integer;
-use super::print::{Format, Printer, Text, header_members};
+use super::print::{Format, Printer, Response, Text, header_members};
 use crate::error::{Error, Result, exit};
 use crate::output::{self, errln, outln};
 
@@ -84,20 +83,16 @@ fn call_failed(error: CallError) -> Error {
 /// `members` holds the JSON fields that follow the header's fields in the same object.
 fn print(
     printer: Printer,
-    (response, header): (&impl Message, Option<pb::ResponseHeader>),
+    response: &impl Response,
     simple: impl FnOnce(&mut Text),
     fields: impl FnOnce(&mut Text),
     members: &str,
 ) {
-    printer.text(|text| match printer.format {
-        Format::Simple | Format::Table => simple(text),
-        Format::Json => text.line(format_args!("{{{}{members}}}", header_members(header))),
-        Format::Protobuf => text.protobuf(response),
-        Format::Fields => {
-            text.header(header);
-            fields(text);
-        }
-    });
+    if printer.format != Format::Json {
+        return printer.response(response, simple, fields);
+    }
+    let header = header_members(response.header());
+    printer.text(|text| text.line(format_args!("{{{header}{members}}}")));
 }
 
 fn id_and_ttl(text: &mut Text, id: i64, ttl: i64) {
@@ -113,7 +108,7 @@ async fn grant(context: &Context, ttl: &str) -> Result<()> {
     let (id, ttl, error) = (response.id, response.ttl, output::to_json(&response.error));
     print(
         context.printer,
-        (&response, response.header),
+        &response,
         |text| text.line(format_args!("lease {id:016x} granted with TTL({ttl}s)")),
         |text| id_and_ttl(text, id, ttl),
         &format!(r#""ID":{id},"TTL":{ttl},"Error":{error}"#),
@@ -152,8 +147,7 @@ async fn time_to_live(context: &Context, id: i64, keys: bool) -> Result<()> {
         .collect();
     let encoded = output::to_json(&Some(encoded).filter(|keys| !keys.is_empty()));
     let members = format!(r#""id":{id},"ttl":{ttl},"granted-ttl":{granted},"keys":{encoded}"#);
-    let response = (&response, response.header);
-    print(context.printer, response, simple, fields, &members);
+    print(context.printer, &response, simple, fields, &members);
     Ok(())
 }
 
@@ -165,7 +159,7 @@ async fn list(context: &Context) -> Result<()> {
     let objects: Vec<_> = ids().map(|id| format!(r#"{{"id":{id}}}"#)).collect();
     print(
         context.printer,
-        (&response, response.header),
+        &response,
         |text| {
             text.line(format_args!("found {} leases", objects.len()));
             ids().for_each(|id| text.line(format_args!("{id:016x}")));
@@ -184,7 +178,7 @@ async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<()> {
         let ttl = response.ttl;
         print(
             printer,
-            (&response, response.header),
+            &response,
             |text| text.line(format_args!("lease {id:016x} keepalived with TTL({ttl})")),
             |text| id_and_ttl(text, id, ttl),
             &format!(r#""ID":{id},"TTL":{ttl}"#),

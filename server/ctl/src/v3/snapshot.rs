@@ -18,13 +18,11 @@ use crate::atomic_file::{AtomicFile, in_file};
 use crate::error::{Error, Result, exit};
 use crate::output::{self, outln};
 use crate::signals::Signals;
+use crate::snapshot::download::IDLE_TIMEOUT;
 use crate::snapshot::input::InputFile;
 use crate::snapshot::restore::Restore;
 use crate::snapshot::save::warn_unconfirmed;
 use crate::snapshot::summary::Summary;
-
-/// A snapshot may take any time as long as data keeps arriving.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Subcommand)]
 pub(super) enum Command {

@@ -29,10 +29,11 @@ const PING_INTERVAL: Duration = Duration::from_secs(6);
 const PING_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(super) struct Cluster {
-    label: String,
-    client: Client,
+    pub(super) label: String,
+    pub(super) client: Client,
     settings: Settings,
-    options: Options,
+    /// For an HTTP client of the same endpoints, which does not prompt again.
+    pub(super) options: Options,
     /// Counts the calls in progress: each holds a clone.
     calls: Rc<()>,
     /// The time of the last response, or the start of the calls in progress if that is later.
@@ -79,15 +80,6 @@ impl Cluster {
             waiting_since: Cell::new(Instant::now()),
             waits_for_access: Cell::new(false),
         })
-    }
-
-    /// The options for an HTTP client of the same endpoints, which does not prompt again.
-    pub(super) const fn options(&self) -> &Options {
-        &self.options
-    }
-
-    pub(super) fn label(&self) -> &str {
-        &self.label
     }
 
     pub(super) fn silence(&self) -> Duration {
@@ -176,14 +168,6 @@ impl Cluster {
         let urls = self.client.urls().to_vec();
         self.client = Client::new(urls, self.settings.clone());
         !self.settings.logins.is_empty()
-    }
-
-    pub(super) async fn forget_login(&self) {
-        self.client.forget_login().await;
-    }
-
-    pub(super) async fn fail_over(&self) {
-        self.client.fail_over().await;
     }
 
     fn begin_call(&self) -> Rc<()> {

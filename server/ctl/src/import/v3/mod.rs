@@ -19,6 +19,7 @@ use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_proto as pb;
 use serde_json::json;
 
+use super::Import;
 use super::access::{AccessCheck, note_nothing_changed};
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -27,16 +28,6 @@ use crate::output::{self, errln, outln};
 
 const CONCURRENCY: usize = 128;
 
-pub(super) struct Migration<'a> {
-    pub(super) prefix: &'a [u8],
-    pub(super) dry_run: bool,
-    pub(super) overwrite: bool,
-    pub(super) prune: bool,
-    pub(super) allow_wider_access: bool,
-    pub(super) follow: bool,
-    pub(super) skip_users: bool,
-}
-
 struct Snapshot {
     revision: i64,
     /// Sorted by key.
@@ -44,24 +35,24 @@ struct Snapshot {
     leases: Leases,
 }
 
-impl Migration<'_> {
-    pub(super) async fn run(&self, source: &Options, options: &Options) -> Result<()> {
-        let source = Cluster::new("source", source).await?;
+impl Import {
+    pub(super) async fn copy_v3(&self, urls: &str, options: &Options) -> Result<()> {
+        let source = Cluster::new("source", &self.remote.options(urls, options)).await?;
         let target = Cluster::new("target", options).await?;
-        let target_header = target.header(self.prefix).await?;
-        if source.header(self.prefix).await?.cluster_id == target_header.cluster_id {
+        let target_header = target.header(self.prefix()).await?;
+        if source.header(self.prefix()).await?.cluster_id == target_header.cluster_id {
             return Err(Error::new(
                 "--from-v3 and --endpoints name the same cluster",
             ));
         }
-        if self.follow {
+        if self.remote.follow && !self.dry_run {
             return follow::run(self, source, target, options.is_json()).await;
         }
         errln!(
             "Note: users, roles, earlier revisions and etcd's v2 keys are not copied. Leases start \
              again with their full TTL."
         );
-        let snapshot = self.read(&source).await?;
+        let snapshot = self.read_v3(&source).await?;
         let Snapshot {
             revision,
             kvs,
@@ -70,14 +61,15 @@ impl Migration<'_> {
         if !self.allow_wider_access
             && let rules = policy::read(&source).await?
             && rules.restricts()
-            && let client = Client::connect(target.options()).await?
+            && let client = Client::connect(&target.options).await?
             && let Some(access) = AccessCheck::new(rules, &client).await?
         {
             let keys = kvs.iter().map(|kv| &*kv.key);
             access.check(keys).map_err(note_nothing_changed)?;
         }
         let plan = Plan::new("Comparing", &target, self, &snapshot).await?;
-        plan.check(self.overwrite)?;
+        plan.check_leases()?;
+        self.check_conflicts(name_keys(&plan.conflicts))?;
         if self.dry_run {
             plan.print(options.is_json());
             return Ok(());
@@ -90,7 +82,7 @@ impl Migration<'_> {
         };
         leases::keep_alive_during(&target, leases, copy).await?;
 
-        match source.header(self.prefix).await {
+        match source.header(self.prefix()).await {
             Ok(latest) if latest.revision > *revision => {
                 errln!(
                     "Warning: the source has changed since revision {revision}; later writes were \
@@ -113,16 +105,16 @@ impl Migration<'_> {
         Ok(())
     }
 
-    async fn read(&self, source: &Cluster) -> Result<Snapshot> {
+    async fn read_v3(&self, source: &Cluster) -> Result<Snapshot> {
         let mut kvs = Vec::new();
         let revision = source
-            .scan("Reading", self.prefix, |kv| kvs.push(kv))
+            .scan("Reading", self.prefix(), |kv| kvs.push(kv))
             .await?;
         // Leases cannot be read at a revision, so they are read after the keys. In the other order,
         // a lease that ended in between would be granted again in the target, without its keys.
         let mut ids: BTreeSet<i64> = kvs.iter().map(|kv| kv.lease).collect();
         ids.remove(&0);
-        if self.prefix.is_empty() {
+        if self.prefix().is_empty() {
             ids.extend(leases::list(source).await?);
         }
         let leases = leases::read(source, ids.iter()).await?;
@@ -140,7 +132,7 @@ impl Migration<'_> {
         if kvs.is_empty() {
             let finding = format!(
                 "the source has no v3 keys with prefix \"{}\"",
-                self.prefix.escape_ascii()
+                self.prefix().escape_ascii()
             );
             if self.prune {
                 return Err(Error::new(format!(

@@ -11,8 +11,9 @@ use serde_json::json;
 
 use super::cluster::Cluster;
 use super::leases::{self, Leases};
-use super::{CONCURRENCY, Migration, Snapshot};
+use super::{CONCURRENCY, Snapshot};
 use crate::error::{Error, Result};
+use crate::import::Import;
 use crate::output::{self, outln};
 
 /// A request holds this much, or one larger key.
@@ -26,7 +27,7 @@ pub(super) struct Plan<'a> {
     revokes: BTreeSet<i64>,
     writes: Vec<&'a pb::KeyValue>,
     deletes: Vec<Bytes>,
-    conflicts: Vec<&'a Bytes>,
+    pub(super) conflicts: Vec<&'a Bytes>,
     /// A lease that the target has with a shorter TTL.
     lease_conflict: Option<i64>,
 }
@@ -35,7 +36,7 @@ impl<'a> Plan<'a> {
     pub(super) async fn new(
         activity: &str,
         target: &Cluster,
-        flags: &Migration<'_>,
+        flags: &Import,
         source: &'a Snapshot,
     ) -> Result<Self> {
         let mut plan = Self {
@@ -58,7 +59,7 @@ impl<'a> Plan<'a> {
                 Some(_) | None => {}
             }
         };
-        plan.is_behind = target.scan(activity, flags.prefix, compare).await? <= source.revision;
+        plan.is_behind = target.scan(activity, flags.prefix(), compare).await? <= source.revision;
         plan.writes.extend(wanted);
 
         let existing = leases::read(target, source.leases.keys()).await?;
@@ -71,26 +72,20 @@ impl<'a> Plan<'a> {
             }
         }
         // With a prefix, other leases may belong to keys outside it.
-        if flags.prune && flags.prefix.is_empty() {
+        if flags.prune && flags.prefix().is_empty() {
             plan.revokes = leases::list(target).await?;
             plan.revokes.retain(|id| !source.leases.contains_key(id));
         }
         Ok(plan)
     }
 
-    pub(super) fn check(&self, overwrite: bool) -> Result<()> {
+    pub(super) fn check_leases(&self) -> Result<()> {
         if let Some(id) = self.lease_conflict {
             return Err(Error::new(format!(
                 "the cluster has another lease with ID {id:x}; revoke it first. Nothing was changed"
             )));
         }
-        match name_keys(&self.conflicts) {
-            Some(names) if !overwrite => Err(Error::new(format!(
-                "the cluster has different contents at {names}; pass --overwrite to replace them. \
-                 Nothing was changed"
-            ))),
-            Some(_) | None => Ok(()),
-        }
+        Ok(())
     }
 
     pub(super) async fn apply(&self, target: &Cluster) -> Result<()> {
@@ -102,15 +97,7 @@ impl<'a> Plan<'a> {
         leases::grant(target, &self.grants).await?;
         let total = self.deletes.len() + self.writes.len();
         let progress = output::count_progress("Writing", Some(total as u64));
-        let deletes = stream::iter(&self.deletes).map(|key| {
-            progress.inc(1);
-            target.call(KeyRange::single(key).delete_request())
-        });
-        deletes
-            .buffer_unordered(CONCURRENCY)
-            .map_ok(drop)
-            .try_collect::<()>()
-            .await?;
+        delete(target, self.deletes.iter().inspect(|_| progress.inc(1))).await?;
 
         let mut writes = self.writes.iter().copied().peekable();
         while let Some(first) = writes.next() {
@@ -182,6 +169,12 @@ impl<'a> Plan<'a> {
             output::counted(grants.len(), "lease")
         );
     }
+}
+
+pub(super) async fn delete(target: &Cluster, keys: impl Iterator<Item = &Bytes>) -> Result<()> {
+    let deletes = stream::iter(keys).map(|key| target.call(KeyRange::single(key).delete_request()));
+    let responses = deletes.buffer_unordered(CONCURRENCY);
+    responses.map_ok(drop).try_collect().await
 }
 
 /// Stores keys that were read at the source's `revision` through quorate's Import call, which also

@@ -19,7 +19,7 @@ pub(super) async fn read(source: &Cluster) -> Result<Policy> {
             Ok(pb::AuthUserListResponse { users, .. }) => users,
             Err(error) if error.kind == ErrorKind::PermissionDenied => {
                 is_complete = false;
-                Vec::from_iter(user_name(source.options()).map(str::to_owned))
+                Vec::from_iter(user_name(&source.options).map(str::to_owned))
             }
             Err(error) => return Err(source.explain(&error)),
         };
@@ -30,7 +30,7 @@ pub(super) async fn read(source: &Cluster) -> Result<Policy> {
         serves_v2: false,
         ..Policy::new(&edits)
     };
-    policy.with_transport(source.options()).await
+    policy.with_transport(&source.options).await
 }
 
 pub(super) async fn is_enabled(source: &Cluster) -> Result<bool> {

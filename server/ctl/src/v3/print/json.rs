@@ -44,6 +44,7 @@ macro_rules! responses {
 responses! {
     HashKvResponse "HashKVResponse";
     RangeResponse PutResponse DeleteRangeResponse TxnResponse LeaseRevokeResponse
+    LeaseGrantResponse LeaseKeepAliveResponse LeaseLeasesResponse LeaseTimeToLiveResponse
     MemberAddResponse MemberRemoveResponse MemberUpdateResponse MemberPromoteResponse
     MemberListResponse MoveLeaderResponse AlarmResponse StatusResponse AuthStatusResponse
     AuthUserAddResponse AuthUserGetResponse AuthUserListResponse AuthUserDeleteResponse

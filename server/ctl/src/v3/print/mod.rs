@@ -7,6 +7,7 @@ mod table;
 use std::fmt::Display;
 use std::io::Write as _;
 
+use clap::ValueEnum;
 use prost::Message;
 use quorate_proto as pb;
 
@@ -16,7 +17,7 @@ use crate::error::{Error, Result, exit};
 use crate::output;
 use crate::program::OutputVersion;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
     Simple,
     Json,
@@ -29,27 +30,8 @@ impl Format {
     /// The formats that most commands support besides `simple` and `json`.
     pub(super) const USUAL: &[Self] = &[Self::Fields, Self::Protobuf];
 
-    const ALL: [Self; 5] = [
-        Self::Simple,
-        Self::Json,
-        Self::Fields,
-        Self::Protobuf,
-        Self::Table,
-    ];
-
     pub(super) fn parse(name: &str) -> Result<Self> {
-        let format = Self::ALL.into_iter().find(|format| format.name() == name);
-        format.ok_or_else(|| unsupported("unsupported output format"))
-    }
-
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Simple => "simple",
-            Self::Json => "json",
-            Self::Fields => "fields",
-            Self::Protobuf => "protobuf",
-            Self::Table => "table",
-        }
+        Self::from_str(name, false).map_err(|_| unsupported("unsupported output format"))
     }
 }
 
@@ -75,7 +57,7 @@ impl Printer {
         if matches!(self.format, Format::Simple | Format::Json) || others.contains(&self.format) {
             return Ok(());
         }
-        let name = self.format.name();
+        let name = format!("{:?}", self.format).to_lowercase();
         Err(unsupported(format!(
             "{name} not supported as output format"
         )))

@@ -36,7 +36,7 @@ impl<'a> Guard<'a> {
         }
         // If both sides get the same users, they can differ only in requiring client certificates.
         let needs_certificate = async |cluster: &Cluster| -> Result<bool> {
-            let policy = Policy::new(&[]).with_transport(cluster.options()).await?;
+            let policy = Policy::new(&[]).with_transport(&cluster.options).await?;
             Ok(policy.needs_certificate)
         };
         if users.is_some()
@@ -94,9 +94,9 @@ impl<'a> Guard<'a> {
         }
         let rules = policy::read(self.source).await?;
         if let Some(access) = &mut self.access {
-            access.set_source(rules);
+            access.source = rules;
         } else if rules.restricts() {
-            let client = Client::connect(self.target.options()).await?;
+            let client = Client::connect(&self.target.options).await?;
             self.access = AccessCheck::new(rules, &client).await?;
         }
         self.check(copied)

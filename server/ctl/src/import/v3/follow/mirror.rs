@@ -12,8 +12,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use quorate_client::v3::ErrorKind;
-use quorate_client::v3::KeyRange;
+use quorate_client::v3::{ErrorKind, KeyRange};
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_proto as pb;
 use quorate_proto::event::EventType;
@@ -26,7 +25,7 @@ use super::users::SyncTrigger;
 use crate::error::{Error, Result};
 use crate::import::FOLLOW_HEADROOM;
 use crate::import::v3::cluster::{Cluster, prefix_range};
-use crate::import::v3::plan::{BATCH_BYTES, name_keys};
+use crate::import::v3::plan::{BATCH_BYTES, delete, name_keys};
 use crate::import::v3::{CONCURRENCY, leases};
 use crate::output::{self, errln};
 
@@ -352,13 +351,7 @@ impl<'a> Mirror<'a> {
         self.save_foreign(changes).await?;
 
         let deleted = || changes.iter().filter(|(_, kv)| kv.is_none()).map(|it| it.0);
-        let deletes = stream::iter(deleted())
-            .map(|key| self.target.call(KeyRange::single(key).delete_request()));
-        deletes
-            .buffer_unordered(CONCURRENCY)
-            .map_ok(drop)
-            .try_collect::<()>()
-            .await?;
+        delete(self.target, deleted()).await?;
         for key in deleted() {
             let existed = self.keys.remove(&**key).is_some();
             self.count_revisions(existed.into());

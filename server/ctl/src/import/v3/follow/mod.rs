@@ -22,8 +22,9 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::cluster::{Cluster, prefix_range};
-use super::{Migration, leases, plan};
+use super::{leases, plan};
 use crate::error::{Error, Result};
+use crate::import::Import;
 use crate::import::access::note_nothing_changed;
 use crate::output::{self, errln, outln};
 use crate::signals::Signals;
@@ -47,12 +48,12 @@ const CUTOVER_OUTAGE_MAX: Duration = Duration::from_secs(20);
 const RESUME: &str = "--overwrite --prune --prefix TEXT, where '' stands for everything";
 
 pub(super) async fn run(
-    flags: &Migration<'_>,
+    flags: &Import,
     source: Cluster,
     mut target: Cluster,
     is_json: bool,
 ) -> Result<()> {
-    let copies_users = flags.prefix.is_empty() && !flags.skip_users;
+    let copies_users = flags.prefix().is_empty() && !flags.remote.skip_users;
     let can_log_in = copies_users && target.inherit_credentials(&source);
     let users = copies_users.then(|| Users::new(&source, &target, can_log_in));
     let guard = Guard::new(&source, &target, users, flags.allow_wider_access).await;
@@ -61,13 +62,13 @@ pub(super) async fn run(
     // Fails before any other write, unless the target runs quorate and the user is root.
     plan::store(&target, 0, Vec::new()).await?;
 
-    let leases = TargetLeases::new(&source, &target, flags.prefix);
+    let leases = TargetLeases::new(&source, &target, flags.prefix());
     let mut follower = Follower {
-        prefix: flags.prefix,
+        prefix: flags.prefix(),
         source: &source,
         target: &target,
-        source_id: source.header(flags.prefix).await?.cluster_id,
-        mirror: Mirror::new(&source, &target, &leases, flags.prefix, guard, is_used),
+        source_id: source.header(flags.prefix()).await?.cluster_id,
+        mirror: Mirror::new(&source, &target, &leases, flags.prefix(), guard, is_used),
         watch: None,
     };
     let outcome = tokio::select! {
@@ -77,7 +78,7 @@ pub(super) async fn run(
     follower.mirror.undone.summarize();
     let (keys, leases, revision) = (follower.mirror.len(), leases.len(), outcome?);
     if is_json {
-        let undone = follower.mirror.undone.count();
+        let undone = follower.mirror.undone.count;
         output::json(
             &json!({ "keys": keys, "leases": leases, "revision": revision, "undone": undone }),
         );
@@ -91,18 +92,18 @@ pub(super) async fn run(
 
 /// Returns whether the target holds anything, and fails unless that may be replaced.
 async fn check_contents(
-    flags: &Migration<'_>,
+    flags: &Import,
     source: &Cluster,
     target: &Cluster,
     guard: &Guard<'_>,
 ) -> Result<bool> {
     let has_keys = async |cluster: &Cluster| -> Result<bool> {
-        let response = cluster.call(count(flags.prefix, 0)).await?;
+        let response = cluster.call(count(flags.prefix(), 0)).await?;
         Ok(response.count > 0)
     };
     let is_used = guard.replaces_users().await?
         || has_keys(target).await?
-        || flags.prefix.is_empty() && !leases::list(target).await?.is_empty();
+        || flags.prefix().is_empty() && !leases::list(target).await?.is_empty();
     if is_used && !(flags.overwrite && flags.prune) {
         return Err(note_nothing_changed(Error::new(format!(
             "the cluster already has keys, leases or users, and --follow replaces them with the \
@@ -256,15 +257,13 @@ impl Follower<'_> {
                 errln!("Note: the source no longer has all changes; comparing all keys instead");
                 self.mirror.needs_resync = true;
             }
-            Update::Ended => return Err(self.watch_ended().await),
+            Update::Ended => {
+                self.source.client.fail_over().await;
+                return Err(Error::unavailable("the watch on the source has ended"));
+            }
         }
         self.watch = None;
         Ok(())
-    }
-
-    async fn watch_ended(&self) -> Error {
-        self.source.fail_over().await;
-        Error::unavailable("the watch on the source has ended")
     }
 
     async fn source_revision(&self) -> Result<i64> {
@@ -386,7 +385,7 @@ async fn report_silence(clusters: [&Cluster; 2]) -> Infallible {
     loop {
         sleep(TICK / 2).await;
         if let Some(cluster) = clusters.iter().find(|it| it.silence() >= TICK) {
-            let (label, seconds) = (cluster.label(), cluster.silence().as_secs());
+            let (label, seconds) = (&cluster.label, cluster.silence().as_secs());
             errln!("Warning: {label}: no response for {seconds} s; lag unknown");
             sleep(TICK / 2).await;
         }

@@ -17,14 +17,10 @@ use crate::output::errln;
 pub(super) struct Undone {
     /// Created for the first write, and readable only by this user.
     file: Option<(File, PathBuf)>,
-    count: usize,
+    pub(super) count: usize,
 }
 
 impl Undone {
-    pub(super) const fn count(&self) -> usize {
-        self.count
-    }
-
     /// The caller must not change the keys unless this succeeds.
     pub(super) fn save(&mut self, kvs: &[pb::KeyValue]) -> Result<()> {
         let Some(names) = name_keys(kvs.iter().map(|kv| &kv.key)) else {

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -23,10 +22,9 @@ use crate::error::{Error, Result};
 use crate::import::v3::cluster::Cluster;
 use crate::import::v3::policy;
 use crate::output::{self, errln};
+use crate::snapshot::download::IDLE_TIMEOUT;
 use crate::snapshot::input::Input;
 
-/// A snapshot may take any time as long as data keeps arriving.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const SKIP: &str = "or pass --skip-users and create the users yourself";
 
 /// Sends an auth request. "Already exists" and "not found" are transient errors here: they follow a
@@ -88,7 +86,7 @@ impl<'a> Users<'a> {
             }
             Err(error) => return Err(self.source.explain(&error)),
         }
-        if !self.can_log_in && self.target.options().cert_file.is_none() {
+        if !self.can_log_in && self.target.options.cert_file.is_none() {
             return Err(Error::new(format!(
                 "once the users are copied, the cluster needs root's credentials: pass --username \
                  or --cert-file, {SKIP}"
@@ -247,7 +245,7 @@ impl<'a> Users<'a> {
         }
         if auth.is_enabled() {
             call(target, pb::AuthEnableRequest {}).await?;
-            target.forget_login().await;
+            target.client.forget_login().await;
         }
         Ok(())
     }
