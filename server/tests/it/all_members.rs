@@ -2,13 +2,12 @@
 
 use std::{env, fs};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, write_via_member};
 use crate::support::ctl::Ctl;
+use crate::support::session::{basic, get_as};
 use crate::support::v3::{connect, connect_as_user, enable_auth, put};
 
 const TOP: &str = "/admin/top?members=all&seconds=600";
@@ -33,10 +32,9 @@ async fn collect(cluster: &Cluster, index: usize, target: &str, errors: Value) -
     cluster.until(&format!("{target}: {errors}"), probe).await
 }
 
-async fn get_as(cluster: &Cluster, index: usize, user: &str, target: &str) -> Value {
-    let basic = format!("Basic {}", STANDARD.encode(format!("{user}:secret")));
-    let (mut client, headers) = (cluster.client(index).await, [("Authorization", &*basic)]);
-    let response = client.ask_with("GET", target, &headers, "").await;
+async fn document_as(cluster: &Cluster, index: usize, user: &str, target: &str) -> Value {
+    let authorization = basic(&format!("{user}:secret"));
+    let response = get_as(cluster.addresses()[index], target, &authorization).await;
     response.document()
 }
 
@@ -122,10 +120,10 @@ async fn a_user_sees_no_more_than_on_the_other_member() {
     put(&connect_as_user(address, "app").await, "/app/own", "").await;
     put(&connect_as_user(address, "root").await, "/hidden/key", "").await;
 
-    let top = get_as(&cluster, 0, "app", TOP).await.to_string();
+    let top = document_as(&cluster, 0, "app", TOP).await.to_string();
     assert!(top.contains("/app/own"), "{top}");
     assert!(!top.contains("hidden") && !top.contains("root"), "{top}");
-    let top = get_as(&cluster, 0, "root", TOP).await.to_string();
+    let top = document_as(&cluster, 0, "root", TOP).await.to_string();
     assert!(top.contains("/hidden/key"), "{top}");
 
     let details = format!("{HEALTH}&details=true");
@@ -133,7 +131,7 @@ async fn a_user_sees_no_more_than_on_the_other_member() {
         assert_eq!(cluster.get(0, target).await.status, 401);
     }
     // Root's response is cached now, and must not be served to others.
-    let private = get_as(&cluster, 0, "root", &details).await;
+    let private = document_as(&cluster, 0, "root", &details).await;
     let public = cluster.get(0, HEALTH).await.document();
     assert!(messages(&private).contains("guests"), "{private}");
     assert!(!public.to_string().contains("guest"), "{public}");

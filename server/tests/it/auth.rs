@@ -43,7 +43,7 @@ pub(crate) async fn create_users_and_roles(client: &mut Client) {
 }
 
 /// Enables authentication if `method` is PUT, and disables it if it is DELETE.
-async fn switch_auth(client: &mut Client, method: &str) {
+pub(crate) async fn switch_auth(client: &mut Client, method: &str) {
     let response = as_root(client, method, "/v2/auth/enable", "").await;
     assert_eq!(response.status, 200, "{response:?}");
 }
@@ -52,9 +52,9 @@ async fn switch_auth(client: &mut Client, method: &str) {
 async fn no_spelling_of_a_request_bypasses_a_permission() {
     let server = TestServer::start(&[]).await;
     let mut root = server.client().await;
-    let form = [ROOT, ("Content-Type", "application/x-www-form-urlencoded")];
     let target = "/v2/keys/secret/a";
-    root.ask_with("PUT", target, &form, "value=precious").await;
+    root.ask_with("PUT", target, &[ROOT], "value=precious")
+        .await;
     create_users_and_roles(&mut root).await;
     switch_auth(&mut root, "PUT").await;
     let before = root.ask_with("GET", target, &[ROOT], "").await.body;
@@ -143,45 +143,32 @@ async fn an_idempotency_key_is_scoped_to_its_user() {
     create_users_and_roles(&mut client).await;
     switch_auth(&mut client, "PUT").await;
     let request_id = ("Idempotency-Key", "the-same");
-    let form = ("Content-Type", "application/x-www-form-urlencoded");
     let (root_key, alice_key) = ("/v2/keys/secret", "/v2/keys/hers");
-    let first = client
-        .ask_with("PUT", root_key, &[ROOT, request_id, form], "value=precious")
-        .await;
+    let mut put = async |key, headers: [(&str, &str); 2], form| {
+        client.ask_with("PUT", key, &headers, form).await
+    };
+    let first = put(root_key, [ROOT, request_id], "value=precious").await;
     assert_eq!(first.status, 201, "{first:?}");
-    let other = client
-        .ask_with("PUT", alice_key, &[ALICE, request_id, form], "value=hers")
-        .await;
+    let other = put(alice_key, [ALICE, request_id], "value=hers").await;
     assert!(
         other.status == 201 && !other.body.contains("precious"),
         "{other:?}"
     );
-    let again = client
-        .ask_with("PUT", root_key, &[ROOT, request_id, form], "value=precious")
-        .await;
+    let again = put(root_key, [ROOT, request_id], "value=precious").await;
     assert_eq!(again.index(), first.index(), "the retry was applied again");
     assert_eq!(again.body, first.body);
     // Proxies use another form of request ID, and forward the requests of many users.
     let request_id = ("X-Quorate-Request", "7:1:0");
     let mut indexes = Vec::new();
     for credentials in [ROOT, ROOT, ALICE] {
-        let response = client
-            .ask_with(
-                "PUT",
-                alice_key,
-                &[credentials, request_id, form],
-                "value=1",
-            )
-            .await;
+        let response = put(alice_key, [credentials, request_id], "value=1").await;
         indexes.push(response.index());
     }
     let first = indexes[0];
     assert_eq!(indexes, [first, first, first + 1]);
     for wrong in ["", "7", "7:1", "7:1:0:0", "7:-1:0", "a:1:0"] {
         let request_id = ("X-Quorate-Request", wrong);
-        let refused = client
-            .ask_with("PUT", alice_key, &[ROOT, request_id, form], "value=1")
-            .await;
+        let refused = put(alice_key, [ROOT, request_id], "value=1").await;
         assert_eq!(refused.status, 400, "{wrong}: {refused:?}");
     }
     server.stop().await;
@@ -192,9 +179,8 @@ async fn a_retry_is_recognized_after_authentication_is_enabled() {
     let server = TestServer::start(&[]).await;
     let mut client = server.client().await;
     create_users_and_roles(&mut client).await;
-    let form = ("Content-Type", "application/x-www-form-urlencoded");
     for request_id in [("Idempotency-Key", "mine"), ("X-Quorate-Request", "7:1:0")] {
-        let headers = [ALICE, request_id, form];
+        let headers = [ALICE, request_id];
         let mut results = Vec::new();
         for method in ["PUT", "DELETE", "PUT"] {
             let written = client

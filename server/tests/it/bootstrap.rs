@@ -28,8 +28,7 @@ async fn members_find_each_other_by_a_discovery_service() {
     let flag = format!("--discovery={token}");
     let mut cluster = Cluster::new(3, &[]).with_bootstrap_flag(flag.clone());
     // Kill one member while it waits for the others, then restart it.
-    cluster.run(0);
-    cluster.wait_for_log(0, WAITING).await;
+    cluster.run_until_logged(0, WAITING).await;
     cluster.kill(0);
     cluster.run_all();
     cluster.leader().await;
@@ -49,16 +48,14 @@ async fn members_find_each_other_by_a_discovery_service() {
     // With the default fallback, a member that finds the cluster full becomes a proxy.
     let data = scratch.join("proxy");
     let proxy = Process::start(&data, &[&flag, "--name=later"]);
-    let read = proxy.get("/v2/keys/k").await;
-    assert!(read.body.contains("\"together\""), "{}", read.body);
+    assert_contains(&proxy.get("/v2/keys/k").await.body, "\"together\"");
     drop(proxy);
 
     // Neither an initialized member nor a proxy needs the service to restart.
     service.stop().await;
     let proxy = Process::start(&data, &[&flag, "--name=later"]);
     assert_eq!(proxy.get("/v2/keys/k").await.status, 200);
-    cluster.kill(1);
-    cluster.run(1);
+    cluster.kill_and_run(1);
     wait_for_value(&cluster, 1, "together").await;
 }
 
@@ -111,8 +108,7 @@ async fn a_second_member_with_the_same_name_is_refused() {
     let service = TestServer::start(&[]).await;
     let token = token(&service, 3).await;
     let mut cluster = Cluster::new(1, &[]).with_bootstrap_flag(format!("--discovery={token}"));
-    cluster.run(0);
-    cluster.wait_for_log(0, WAITING).await;
+    cluster.run_until_logged(0, WAITING).await;
     let scratch = Scratch::new();
     let duplicate = [&*format!("--discovery={token}"), "--name=m0"];
     check_refused(
@@ -133,8 +129,9 @@ async fn a_member_waits_for_an_unreachable_discovery_service() {
     let token = format!("http://{address}{path}");
     service.signal_and_wait(Signal::TERM);
     let mut cluster = Cluster::new(1, &[]).with_bootstrap_flag(format!("--discovery={token}"));
-    cluster.run(0);
-    cluster.wait_for_log(0, &format!("http://{address}")).await;
+    cluster
+        .run_until_logged(0, &format!("http://{address}"))
+        .await;
     assert_eq!(
         cluster.stop(0).await,
         Some(0),
@@ -183,8 +180,7 @@ async fn members_find_each_other_by_v3_discovery() {
     // A login is harmless while the service has no authentication.
     let flags = [V3_TOKEN, "--discovery-user=u:p"];
     let mut cluster = Cluster::new(3, &flags).with_bootstrap_flag(endpoints.clone());
-    cluster.run(0);
-    cluster.wait_for_log(0, WAITING).await;
+    cluster.run_until_logged(0, WAITING).await;
     let scratch = Scratch::new();
     let twin = [V3_TOKEN, &*endpoints, "--name=m0"];
     let expected = ["--discovery-token", "duplicate", "the name \"m0\""];
@@ -201,12 +197,10 @@ async fn members_find_each_other_by_v3_discovery() {
     check_refused(&scratch.join("late"), &late, &["/_etcd/registry/t", "full"]);
     let fallback = [V3_TOKEN, &*endpoints, "--discovery-fallback=proxy"];
     let proxy = Process::start(&scratch.join("proxy"), &fallback);
-    let read = proxy.get("/v2/keys/k").await;
-    assert!(read.body.contains("\"together\""), "{}", read.body);
+    assert_contains(&proxy.get("/v2/keys/k").await.body, "\"together\"");
 
     service.stop().await;
-    cluster.kill(1);
-    cluster.run(1);
+    cluster.kill_and_run(1);
     wait_for_value(&cluster, 1, "together").await;
 }
 
@@ -216,8 +210,7 @@ async fn with_waiting_member() -> (TestServer, Cluster, String) {
     put_v3(service.address, "/_config/size", "2").await;
     let endpoints = format!("--discovery-endpoints={}", service.address);
     let mut cluster = Cluster::new(2, &[V3_TOKEN]).with_bootstrap_flag(endpoints);
-    cluster.run(0);
-    cluster.wait_for_log(0, WAITING).await;
+    cluster.run_until_logged(0, WAITING).await;
     let request = range_request("/_etcd/registry/t/members/", "/_etcd/registry/t/members0");
     let found = connect(service.address).range(request).await;
     let key = found.expect("a read").kvs[0].key.escape_ascii().to_string();
@@ -236,12 +229,12 @@ async fn a_member_whose_registration_is_deleted_registers_again() {
 async fn a_member_that_is_wiped_while_it_waits_resumes_its_registration() {
     let (_service, mut cluster, _) = with_waiting_member().await;
     cluster.wipe(0);
-    cluster.run(0);
-    cluster.wait_for_log(0, "resuming the discovery").await;
+    cluster.run_until_logged(0, "resuming the discovery").await;
     // The last member may also register while this one is down.
     cluster.wipe(0);
-    cluster.run(1);
-    cluster.wait_for_log(1, "needs all initial members").await;
+    cluster
+        .run_until_logged(1, "needs all initial members")
+        .await;
     cluster.run(0);
     cluster.leader().await;
 }
@@ -252,8 +245,7 @@ async fn a_member_whose_registration_is_taken_over_exits_and_leaves_it() {
     let client = connect(service.address);
     put(&client, &key, "copy=http://127.0.0.1:1").await;
     assert_ne!(cluster.wait_for_exit(0).await, Some(0));
-    let log = cluster.log(0);
-    assert!(log.contains("a copy of the same data directory"), "{log}");
+    assert_contains(&cluster.log(0), "a copy of the same data directory");
     assert!(get(&client, &key).await.is_some());
 }
 
@@ -265,8 +257,7 @@ async fn a_wiped_member_of_a_discovered_cluster_is_told_how_to_rejoin() {
     cluster.wipe(0);
     cluster.run(0);
     assert_ne!(cluster.wait_for_exit(0).await, Some(0));
-    let log = cluster.log(0);
-    assert!(log.contains("quoratectl member replace m0"), "{log}");
+    assert_contains(&cluster.log(0), "quoratectl member replace m0");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -294,8 +285,7 @@ async fn members_wait_for_a_v3_service_that_restarts() {
     put_v3(address, "/_config/size", "2").await;
     let endpoints = format!("--discovery-endpoints={address}");
     let mut cluster = Cluster::new(2, &[V3_TOKEN]).with_bootstrap_flag(endpoints);
-    cluster.run(0);
-    cluster.wait_for_log(0, WAITING).await;
+    cluster.run_until_logged(0, WAITING).await;
     drop(service);
     cluster.run(1);
     for member in 0..2 {

@@ -141,12 +141,8 @@ fn valid_certificates_are_accepted_and_refusals_name_their_cause() {
         let verifier = Verifier::new(&file(trusted)).expect("a trusted file");
         let verifier = verifier.with_crls(crl.map(file).as_ref()).expect("a CRL");
         let chain = file(cert).certificates().expect("a chain");
-        let result = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
-        let result = result.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
-        assert!(
-            explain(&result).contains(expected),
-            "{cert}, trusting {trusted}: {result}"
-        );
+        let result = verify(&verifier, &chain);
+        assert!(result.contains(expected), "{cert}, {trusted}: {result}");
     }
 }
 
@@ -161,6 +157,10 @@ fn chain_verdict(chain: &[CertificateDer<'_>], trusted: &str) -> String {
     std::fs::write(&bundle, trusted).expect("a writable directory");
     let verifier = Verifier::new(&PemFile::read(&bundle).expect("a file")).expect("a CA");
     let verifier = verifier.with_crls(Some(&file("ca.crl"))).expect("a CRL");
+    verify(&verifier, chain)
+}
+
+fn verify(verifier: &Verifier, chain: &[CertificateDer<'_>]) -> String {
     match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
         Ok(_) => "accepted".to_owned(),
         Err(error) => explain(&error.to_string()).to_owned(),
@@ -239,9 +239,8 @@ fn a_crl_applies_to_its_signer_and_to_every_issuer_of_its_name() {
         let list = stored(&revocation_list(serial, &Issuer::new(issuer, signer)));
         let verifier = Verifier::new(&stored(trusted)).expect("a CA");
         let verifier = verifier.with_crls(Some(&list)).expect("a list");
-        let result = verifier.verify_client_cert(leaf.der(), &[], UnixTime::now());
-        let result = result.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
-        assert!(explain(&result).contains(expected), "{expected}: {result}");
+        let result = verify(&verifier, std::slice::from_ref(leaf.der()));
+        assert!(result.contains(expected), "{expected}: {result}");
     }
 }
 
@@ -429,9 +428,8 @@ fn host_names_match_as_in_go() {
 #[tokio::test]
 async fn handshakes_work_with_version_1_and_p521_and_need_the_private_key() {
     let crl = format!("--client-crl-file={}", tls_fixture("ca.crl"));
-    let scratch = Scratch::new();
     let flags = flags("", "p521", "ca", &[BOTH, &crl]);
-    let mut server = Process::start(&scratch.join("data"), &borrowed(&flags));
+    let (_scratch, mut server) = Process::in_scratch(&borrowed(&flags));
     for version in [&TLS12, &TLS13] {
         for (pair, expected) in [
             (("v1", "v1"), Some(404)),

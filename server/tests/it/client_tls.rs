@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_harness::Signal;
-use rcgen::{CertificateParams, SerialNumber, date_time_ymd};
+use rcgen::{CertificateParams, date_time_ymd};
 use rustls::AlertDescription;
 use rustls::version::{TLS12, TLS13};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 
 use crate::auth::{as_root, create_users_and_roles};
@@ -45,8 +44,7 @@ async fn a_port_serves_only_the_scheme_of_its_urls() {
         assert!(response.body.contains("https://"), "{}", response.body);
         assert!(client.is_closed().await);
     }
-    let mut connection = files.tls_client().http(secure.address).await;
-    let (status, _) = connection.ask("GET", "").await.expect("an answer");
+    let status = files.tls_client().status(secure.address).await;
     assert_eq!(status, 404, "nothing was written without TLS");
 
     let plain = files.serve(&[]).await;
@@ -99,9 +97,7 @@ async fn a_required_client_certificate_must_be_valid() {
     let untrusted_ca = Authority::new("strangers");
     let not_yet_valid: fn(&mut CertificateParams) =
         |params| params.not_before = date_time_ymd(3000, 1, 1);
-    let stolen: fn(&mut CertificateParams) = |params| {
-        params.serial_number = Some(SerialNumber::from(7));
-    };
+    let stolen = |params: &mut CertificateParams| params.serial_number = Some(7.into());
     let wrong_host: fn(&mut CertificateParams) = |params| params.subject_alt_names.truncate(1);
     for version in [&TLS12, &TLS13] {
         for (pair, expected) in [
@@ -125,9 +121,7 @@ async fn a_required_client_certificate_must_be_valid() {
         }
         let mut tls_client = files.tls_client().with_certificate(sign(|_| {}));
         tls_client.version = version;
-        let mut connection = tls_client.http(server.address).await;
-        let (status, _) = connection.ask("GET", "").await.expect("an answer");
-        assert_eq!(status, 404);
+        assert_eq!(tls_client.status(server.address).await, 404);
     }
 }
 
@@ -180,18 +174,13 @@ impl Load {
         while !*end.borrow() {
             let attempt = async {
                 if reconnects || connection.is_none() {
-                    let stream = tls_client.connect(to).await.map_err(|e| e.to_string())?;
-                    connection = Some(
-                        HttpConnection::handshake(stream)
-                            .await
-                            .map_err(|e| e.to_string())?,
-                    );
+                    let stream = tls_client.connect(to).await.ok()?;
+                    connection = Some(HttpConnection::handshake(stream).await.ok()?);
                 }
                 let requests = connection.as_mut().expect("just made");
-                let response = requests.ask("PUT", "value=x").await;
-                response.map_err(|e| e.to_string())
+                requests.ask("PUT", "value=x").await.ok()
             };
-            let succeeded = matches!(attempt.await, Ok((status, _)) if status.is_success());
+            let succeeded = matches!(attempt.await, Some((status, _)) if status.is_success());
             let counter = if succeeded {
                 &self.successes
             } else {
@@ -258,9 +247,7 @@ async fn https_on_localhost_listens_on_every_loopback_address() {
     assert!(server.addresses.iter().any(SocketAddr::is_ipv4));
     for &address in &server.addresses {
         assert!(address.ip().is_loopback());
-        let mut connection = files.tls_client().http(address).await;
-        let (status, _) = connection.ask("GET", "").await.expect("an answer");
-        assert_eq!(status, 404);
+        assert_eq!(files.tls_client().status(address).await, 404);
     }
 }
 
@@ -275,8 +262,7 @@ async fn an_unfinished_handshake_times_out() {
         &[22, 3, 1, 2, 0],
         &[22, 3, 1, 0, 5, 1, 0, 0, 200, 3],
     ] {
-        let mut stream = TcpStream::connect(server.address).await.expect("a server");
-        stream.write_all(sent).await.expect("the write succeeds");
+        let mut stream = server.send_raw(sent).await;
         let mut response = Vec::new();
         // The connection may be reset, because the server closes it with unread data.
         let _ = stream.read_to_end(&mut response).await;
@@ -342,10 +328,8 @@ async fn a_refused_client_is_logged_once_with_the_reason() {
     tls_client.host = "etcd.example";
     assert!(tls_client.connect(server.address).await.is_err());
     let logged = server.wait_for_log("rejected this server");
-    assert!(
-        logged.contains("etcd.example") && logged.contains("localhost"),
-        "{logged}"
-    );
+    assert_contains(&logged, "etcd.example");
+    assert_contains(&logged, "localhost");
     let (_, rest) = server.signal_and_wait(Signal::TERM);
     assert!(!rest.contains("sent no certificate"), "{rest}");
 }

@@ -7,7 +7,6 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::authority::Authority;
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
@@ -122,17 +121,7 @@ fn metrics_are_found_in_expressions() {
 #[tokio::test]
 async fn alerts_and_dashboard_use_only_existing_metrics() {
     let mut cluster = Cluster::new(3, &["--metrics=extensive"]).with_https_peers();
-    let authority = Authority::new("peers");
-    let (cert, key) = authority.sign("peer", |_| {});
-    let files = [
-        ("cert", cert),
-        ("key", key),
-        ("trusted-ca", authority.pem()),
-    ];
-    let flags = files.map(|(name, pem)| {
-        fs::write(cluster.path(name), pem).expect("written");
-        format!("--peer-{name}-file={}", cluster.path(name).display())
-    });
+    let flags = cluster.peer_tls_flags("peers");
     for member in 0..3 {
         let audit = cluster.path(&format!("audit{member}"));
         let audit = format!("--audit-log-file={}", audit.display());

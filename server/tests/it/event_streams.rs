@@ -189,8 +189,7 @@ async fn idle_watches_send_keepalives() {
     }
     put(server.address, "a").await;
     for (client, _) in &mut watches {
-        let event = client.piece().await.expect("an event");
-        assert!(event.contains("\"modifiedIndex\":3,"), "{event:?}");
+        client.expect_piece("\"modifiedIndex\":3,").await;
     }
 }
 

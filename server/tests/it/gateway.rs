@@ -8,11 +8,13 @@ use quorate::gateway::{self, Gateway, GatewayError, Invocation};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use crate::support::assert_contains;
 use crate::support::client::Client;
-use crate::support::cluster::{TIMEOUT, free_port};
+use crate::support::cluster::free_port;
 use crate::support::harness::TestServer;
+use crate::support::wait::eventually;
 
 /// A gateway that serves until it is dropped.
 pub(crate) struct Running {
@@ -73,12 +75,8 @@ impl Echo {
         self.task.abort();
         let _ = self.task.await;
         // A child that another test is starting holds a copy of the listener until its `exec`.
-        let closed = async {
-            while TcpStream::connect(self.address).await.is_ok() {
-                sleep(Duration::from_millis(5)).await;
-            }
-        };
-        timeout(TIMEOUT, closed).await.expect("the listener closes");
+        let is_closed = async || TcpStream::connect(self.address).await.is_err();
+        eventually("the listener closes", is_closed).await;
         self.address
     }
 }
@@ -207,8 +205,7 @@ async fn the_gateway_never_forwards_to_itself() {
     let listen = format!("--listen-addr={own_address}");
     let only = format!("--endpoints={own_address}");
     let error = start(&[listen.clone(), only]).await.err();
-    let error = error.expect("no gateway").to_string();
-    assert!(error.contains("--listen-addr"), "{error}");
+    assert_contains(&error.expect("no gateway").to_string(), "--listen-addr");
     let echo = Echo::start(1, free_port()).await;
     let both = format!("--endpoints={own_address},{}", echo.address);
     let gateway = start(&[listen, both]).await.expect("a free port");

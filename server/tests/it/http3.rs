@@ -13,7 +13,7 @@ use quinn::crypto::rustls::QuicClientConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-use crate::auth::{as_root, create_users_and_roles};
+use crate::auth::{create_users_and_roles, switch_auth};
 use crate::support::assert_contains;
 use crate::support::authority::revocation_list;
 use crate::support::caller::TlsClient;
@@ -90,6 +90,15 @@ impl TlsFixture {
         } else {
             Err(text(output.stderr))
         }
+    }
+
+    async fn ok(&self, server: &Process, arguments: &str) {
+        self.ctl(server, arguments).await.expect(arguments);
+    }
+
+    async fn fails(&self, server: &Process, arguments: &str, message: &str) {
+        let result = self.ctl(server, arguments).await;
+        assert_contains(&result.expect_err(arguments), message);
     }
 
     /// The `Alt-Svc` headers of a response over TCP, by which a server advertises HTTP/3.
@@ -184,6 +193,12 @@ impl Http3 {
         })
         .await;
     }
+
+    async fn expect_close(&self) {
+        let reason = self.quic.closed().await;
+        let is_graceful = matches!(reason, quinn::ConnectionError::ApplicationClosed(_));
+        assert!(is_graceful, "{reason}");
+    }
 }
 
 async fn read(mut stream: Stream) -> Result<String, StreamError> {
@@ -232,10 +247,7 @@ async fn bodies_arrive_intact_or_are_refused() {
         fixture.ctl(&server, "--http3 get /a").await,
         Ok(value + "\n")
     );
-    fixture
-        .ctl(&server, "--http3 snapshot save @backup")
-        .await
-        .expect("a verified backup");
+    fixture.ok(&server, "--http3 snapshot save @backup").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -262,11 +274,7 @@ async fn watches_end_with_their_request_their_connection_or_the_server() {
     let _open = client.watch().await;
     let log = server.shut_down();
     assert!(!log.contains("grace period expired"), "{log}");
-    let reason = client.quic.closed().await;
-    assert!(
-        matches!(reason, quinn::ConnectionError::ApplicationClosed(_)),
-        "{reason}"
-    );
+    client.expect_close().await;
 }
 
 #[tokio::test]
@@ -274,10 +282,7 @@ async fn quoratectl_closes_its_connection_before_it_exits() {
     let fixture = TlsFixture::new();
     let server = fixture.start("--http3");
     for _ in 0..20 {
-        fixture
-            .ctl(&server, "--http3 set /a 1")
-            .await
-            .expect("a write");
+        fixture.ok(&server, "--http3 set /a 1").await;
     }
     let log = server.shut_down();
     assert!(!log.contains("grace period expired"), "{log}");
@@ -313,44 +318,25 @@ async fn certificates_identify_users_until_they_are_revoked() {
         fixture.start("--http3 --client-cert-auth --trusted-ca-file=@ca --client-crl-file=@crl");
     let mut root = Client::connect(server.address).await;
     create_users_and_roles(&mut root).await;
-    assert_eq!(
-        as_root(&mut root, "PUT", "/v2/auth/enable", "")
-            .await
-            .status,
-        200
-    );
-    let alice = async |command: &str| fixture.ctl(&server, command).await;
-    alice("--http3 set /hers 1").await.expect("her own key");
-    assert_contains(
-        &alice("--http3 set /other 1")
-            .await
-            .expect_err("not her key"),
-        "110",
-    );
-    alice("--http3 -u root:rp set /other 1")
-        .await
-        .expect("a password takes precedence");
-    let error = fixture
-        .ctl(&server, "--http3 --cert-file= --key-file= set /open/a 1")
-        .await
-        .expect_err("no certificate");
-    assert!(error.contains("certificate"), "{error}");
+    switch_auth(&mut root, "PUT").await;
+    fixture.ok(&server, "--http3 set /hers 1").await;
+    fixture.fails(&server, "--http3 set /other 1", "110").await;
+    // A password takes precedence.
+    fixture.ok(&server, "--http3 -u root:rp set /other 1").await;
+    let anonymous = "--http3 --cert-file= --key-file= set /open/a 1";
+    fixture.fails(&server, anonymous, "certificate").await;
 
     // The load generator has its own TLS and login code.
-    assert_contains(
-        &alice("bench --requests=9").await.expect_err("not her keys"),
-        "401",
-    );
-    alice("-u root:rp bench --requests=9 --clients=2")
-        .await
-        .expect("root may");
+    fixture.fails(&server, "bench --requests=9", "401").await;
+    fixture
+        .ok(&server, "-u root:rp bench --requests=9 --clients=2")
+        .await;
 
     // This is the serial number of alice's certificate.
     fixture.revoke(2);
     wait_until("the CRL is reloaded", async || {
-        alice("--http3 set /hers 2")
-            .await
-            .is_err_and(|error| error.contains("Revoked"))
+        let result = fixture.ctl(&server, "--http3 set /hers 2").await;
+        result.is_err_and(|error| error.contains("Revoked"))
     })
     .await;
 }
@@ -367,31 +353,21 @@ async fn members_and_proxies_advertise_only_their_own_port() {
         fixture.start(&flags),
     );
     for server in [&member, &proxy] {
-        fixture
-            .ctl(server, "--http3 set /a 1")
-            .await
-            .expect("a write");
+        fixture.ok(server, "--http3 set /a 1").await;
         assert_eq!(
             fixture.alt_svc(server).await,
             [format!("h3=\":{}\"", server.address.port())]
         );
     }
-    fixture.ctl(&tcp_proxy, "get /a").await.expect("a read");
+    fixture.ok(&tcp_proxy, "get /a").await;
     assert!(fixture.alt_svc(&tcp_proxy).await.is_empty());
-    let error = fixture
-        .ctl(&tcp_proxy, "--http3 --timeout=300ms get /a")
-        .await
-        .expect_err("no UDP");
-    assert!(error.contains("runs with --http3"), "{error}");
+    let get = "--http3 --timeout=300ms get /a";
+    fixture.fails(&tcp_proxy, get, "runs with --http3").await;
 
     let client = fixture.connect(&proxy).await.expect("QUIC");
     let _open = client.watch().await;
     proxy.shut_down();
-    let reason = client.quic.closed().await;
-    assert!(
-        matches!(reason, quinn::ConnectionError::ApplicationClosed(_)),
-        "{reason}"
-    );
+    client.expect_close().await;
 }
 
 #[tokio::test]

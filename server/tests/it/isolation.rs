@@ -55,8 +55,7 @@ impl Member {
 
     /// This member's term, and whether it leads.
     async fn role(&self) -> (u64, bool) {
-        let vars = self.server.get("/debug/vars").await.body;
-        let vars: serde_json::Value = serde_json::from_str(&vars).expect("JSON");
+        let vars = self.server.get("/debug/vars").await.document();
         let metrics = self.server.get("/metrics").await.body;
         let term = vars["quorate"]["raft"]["term"].as_u64().expect("a term");
         (term, metrics.contains("\netcd_server_is_leader 1\n"))

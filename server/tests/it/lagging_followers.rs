@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::support::assert_contains;
 use crate::support::cluster::{Cluster, wait_for_value, write, write_via_member};
 
 /// Retains so little log that a few writes force a snapshot.
@@ -60,6 +61,12 @@ async fn raft_index(cluster: &Cluster, member: usize, name: &str) -> u64 {
     cluster.raft_field(member, name).await.as_u64().expect(name)
 }
 
+async fn assert_catches_up(cluster: &Cluster, member: usize) {
+    write(cluster, "new").await;
+    wait_for_value(cluster, member, "new").await;
+    cluster.wait_for_agreement().await;
+}
+
 fn all_logs(cluster: &Cluster) -> String {
     (0..3).map(|member| cluster.log(member)).collect()
 }
@@ -76,9 +83,7 @@ fn tables(cluster: &Cluster, member: usize) -> Vec<String> {
 async fn a_member_that_lags_behind_the_log_gets_a_snapshot() {
     let (mut cluster, lagging_follower) = with_lagging_follower().await;
     cluster.run(lagging_follower);
-    write(&cluster, "new").await;
-    wait_for_value(&cluster, lagging_follower, "new").await;
-    cluster.wait_for_agreement().await;
+    assert_catches_up(&cluster, lagging_follower).await;
     assert!(cluster.log(lagging_follower).contains("receiving snapshot"));
     assert!(raft_index(&cluster, lagging_follower, "checkpointed").await > 0);
 
@@ -115,15 +120,11 @@ async fn the_largest_values_reach_a_lagging_follower() {
     flags.push("--election-timeout=5000");
     let (mut cluster, lagging_follower) =
         make_follower_lag(&flags, &"o".repeat(largest), &"x".repeat(largest)).await;
-    let since = cluster.log(lagging_follower).len();
-    cluster.run(lagging_follower);
     // A starting member holds requests for up to four election timeouts, as long as a client waits.
     cluster
-        .wait_for_log_since(lagging_follower, since, "now serving")
+        .run_until_logged(lagging_follower, "now serving")
         .await;
-    write(&cluster, "new").await;
-    wait_for_value(&cluster, lagging_follower, "new").await;
-    cluster.wait_for_agreement().await;
+    assert_catches_up(&cluster, lagging_follower).await;
     assert!(cluster.log(lagging_follower).contains("receiving snapshot"));
 }
 
@@ -131,10 +132,8 @@ async fn the_largest_values_reach_a_lagging_follower() {
 async fn a_receiver_that_is_killed_while_it_receives_begins_again() {
     let (mut cluster, lagging_follower) = with_lagging_follower().await;
     for expected_text in ["peer connected", "receiving snapshot", "receiving snapshot"] {
-        let since = cluster.log(lagging_follower).len();
-        cluster.run(lagging_follower);
         cluster
-            .wait_for_log_since(lagging_follower, since, expected_text)
+            .run_until_logged(lagging_follower, expected_text)
             .await;
         cluster.kill(lagging_follower);
         // If the snapshot was installed before the kill, the next start must need another one.
@@ -142,24 +141,18 @@ async fn a_receiver_that_is_killed_while_it_receives_begins_again() {
         write_until_log_is_trimmed(&cluster, lagging_follower, reached, &filler()).await;
     }
     cluster.run(lagging_follower);
-    write(&cluster, "new").await;
-    wait_for_value(&cluster, lagging_follower, "new").await;
-    cluster.wait_for_agreement().await;
+    assert_catches_up(&cluster, lagging_follower).await;
 }
 
 #[tokio::test]
 async fn a_sender_that_is_killed_while_it_sends_is_replaced() {
     let (mut cluster, lagging_follower) = with_lagging_follower().await;
     let leader = cluster.leader().await;
-    cluster.run(lagging_follower);
     cluster
-        .wait_for_log(lagging_follower, "receiving snapshot")
+        .run_until_logged(lagging_follower, "receiving snapshot")
         .await;
-    cluster.kill(leader);
-    cluster.run(leader);
-    write(&cluster, "new").await;
-    wait_for_value(&cluster, lagging_follower, "new").await;
-    cluster.wait_for_agreement().await;
+    cluster.kill_and_run(leader);
+    assert_catches_up(&cluster, lagging_follower).await;
 }
 
 #[tokio::test]
@@ -171,7 +164,7 @@ async fn a_wiped_member_is_refused_under_its_old_name() {
     for _ in 0..2 {
         let since = cluster.log(wiped).len();
         cluster.run(wiped);
-        assert_eq!(cluster.wait_for_exit(wiped).await, Some(1));
+        cluster.expect_exit(wiped, 1).await;
         let log = cluster.log(wiped);
         let last = log[since..].lines().last().unwrap_or_default();
         for expected_text in [
@@ -180,10 +173,7 @@ async fn a_wiped_member_is_refused_under_its_old_name() {
             "`member remove`",
             "`member add`",
         ] {
-            assert!(
-                last.contains(expected_text),
-                "{expected_text:?} not in {last:?}"
-            );
+            assert_contains(last, expected_text);
         }
     }
     write(&cluster, "two").await;

@@ -28,8 +28,7 @@ async fn grant(cluster: &Cluster, member: usize, id: u64) {
     let address = cluster.addresses()[member];
     assert_eq!(post(address, "lease/grant", &[], request).await.0, 200);
     let form = format!("value=x&ttl={}", TTL.as_secs());
-    let created = cluster.put(member, &key(id), &form).await;
-    assert_eq!(created.status, 201, "{created:?}");
+    cluster.create(member, &key(id), &form).await;
 }
 
 fn key(id: u64) -> String {
@@ -121,8 +120,7 @@ async fn a_ttl_that_is_only_in_the_log_survives_a_staggered_restart() {
     // Only `first` can win the next election, because `second` lacks these entries.
     cluster.kill(second);
     let began = Instant::now();
-    let created = cluster.ask(first, "PUT", &key(1), "value=x&ttl=600").await;
-    assert_eq!(created.status, 201, "{created:?}");
+    cluster.create(first, &key(1), "value=x&ttl=600").await;
     // Wait for a clock tick in the log. Without one after the write, a new leader renews the TTL.
     sleep(TTL / 2).await;
     cluster.kill(first);
@@ -133,7 +131,7 @@ async fn a_ttl_that_is_only_in_the_log_survives_a_staggered_restart() {
     cluster.run(second);
     let resumed = Instant::now();
     let remaining = || async {
-        let found = cluster.ask(first, "GET", &key(1), "").await;
+        let found = cluster.get(first, &key(1)).await;
         serde_json::from_str::<Value>(&found.body).ok()?["node"]["ttl"].as_u64()
     };
     cluster.wait_until_serving(first).await;
@@ -178,7 +176,6 @@ async fn an_abandoned_lease_expires_although_no_leader_lasts_for_its_ttl() {
         }
         // Each term lasts at least an eighth of the TTL, and a grace period adds at most one TTL.
         assert!(elections < 30, "it outlived {elections} elections");
-        cluster.kill(leader);
-        cluster.run(leader);
+        cluster.kill_and_run(leader);
     }
 }

@@ -46,8 +46,7 @@ async fn ttls_stay_accurate_across_leader_changes() {
     while Instant::now() < end {
         tokio::time::sleep(Duration::from_secs(1)).await; // paces the kills; waits for no condition
         let leader = cluster.leader().await;
-        cluster.kill(leader);
-        cluster.run(leader);
+        cluster.kill_and_run(leader);
         kills += 1;
     }
     stop.store(true, Ordering::SeqCst);

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use crate::support::client::Client;
 use crate::support::harness::TestServer;
@@ -129,23 +128,14 @@ async fn a_client_without_progress_is_disconnected() {
         format!("{PREFACE}{SETTINGS}"),
     ];
     for sent in silent {
-        let mut stream = TcpStream::connect(server.address).await.expect("a server");
-        stream
-            .write_all(sent.as_bytes())
-            .await
-            .expect("the write succeeds");
+        let mut stream = server.send_raw(sent.as_bytes()).await;
         let mut response = Vec::new();
         // The connection may be reset, because the server closes it with unread data.
         let _ = stream.read_to_end(&mut response).await;
     }
     // Sending one byte per second does not avoid the timeout.
     for head in ["GET /v2/keys/a HTTP/1.1\r\nX: ", body] {
-        let stream = TcpStream::connect(server.address).await.expect("a server");
-        let (mut reader, mut writer) = stream.into_split();
-        writer
-            .write_all(head.as_bytes())
-            .await
-            .expect("the write succeeds");
+        let (mut reader, mut writer) = server.send_raw(head.as_bytes()).await.into_split();
         let trickle = async {
             while writer.write_all(b"x").await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -243,11 +233,7 @@ async fn a_half_closed_connection_gets_all_of_a_long_response() {
 }
 
 pub(crate) async fn send_and_half_close(server: &TestServer, sent: &str) -> String {
-    let mut stream = TcpStream::connect(server.address).await.expect("a server");
-    stream
-        .write_all(sent.as_bytes())
-        .await
-        .expect("the write succeeds");
+    let mut stream = server.send_raw(sent.as_bytes()).await;
     stream.shutdown().await.expect("it is open");
     let mut response = String::new();
     let read = stream.read_to_string(&mut response);

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use serde_json::{Map, Value};
 
+use crate::support::assert_contains;
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, write};
 use crate::support::harness::Scratch;
@@ -36,9 +37,8 @@ fn has_message(log: &[Line], message: &str) -> bool {
 
 #[tokio::test]
 async fn slow_requests_are_logged_without_values() {
-    let scratch = Scratch::new();
     let flag = "--log-slow-requests=1ns";
-    let server = Process::start(&scratch.join("data"), &[flag]);
+    let (_scratch, server) = Process::in_scratch(&[flag]);
     let mut client = Client::connect(server.address).await;
     let target = "/v2/keys/a?prevExist=false&value=secret";
     client.put(target, "value=secret").await;
@@ -69,8 +69,7 @@ async fn slow_requests_are_logged_without_values() {
 
 #[tokio::test]
 async fn a_slow_range_is_logged_with_its_client_keys_and_waits() {
-    let scratch = Scratch::new();
-    let server = Process::start(&scratch.join("data"), &["--log-slow-requests=1ns"]);
+    let (_scratch, server) = Process::in_scratch(&["--log-slow-requests=1ns"]);
     let client = connect(server.address);
     for key in ["/\x1b\n/a", "/\x1b\n/b"] {
         put(&client, key, &"secret".repeat(20_000)).await;
@@ -99,8 +98,7 @@ async fn a_slow_range_is_logged_with_its_client_keys_and_waits() {
 
 #[tokio::test]
 async fn the_log_level_can_be_changed_at_runtime() {
-    let scratch = Scratch::new();
-    let server = Process::start(&scratch.join("data"), &["--log-slow-requests=0"]);
+    let (_scratch, server) = Process::in_scratch(&["--log-slow-requests=0"]);
     let mut client = Client::connect(server.address).await;
     for (level, status) in [("DEBUG", 204), ("loud", 400), ("error", 204)] {
         let json = [("Content-Type", "application/json")];
@@ -165,8 +163,7 @@ fn errors_of_the_table_store_are_logged() {
     // The table store takes this for a marker of its own obsolete format, and logs an error.
     fs::write(data.join("tables.1/keyspaces/1/version"), "").expect("written");
     let output = command(&data, &[]).output().expect("the program runs");
-    let log = String::from_utf8_lossy(&output.stderr);
-    assert!(log.contains("lsm_tree"), "{log}");
+    assert_contains(&String::from_utf8_lossy(&output.stderr), "lsm_tree");
 }
 
 #[test]
@@ -226,8 +223,7 @@ async fn a_full_or_blocked_output_stalls_neither_the_member_nor_the_others() {
     while unread.write(b"x").is_ok() {}
     let flag = format!("--log-outputs={},/dev/full,stderr", pipe.display());
     cluster.set_flags(0, vec![flag]);
-    cluster.run(0);
-    cluster.wait_for_log(0, "No space left on device").await;
+    cluster.run_until_logged(0, "No space left on device").await;
     write(&cluster, "served").await;
     assert!(
         cluster

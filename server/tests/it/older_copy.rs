@@ -35,8 +35,7 @@ async fn assert_warns_and_is_repaired(cluster: &mut Cluster, member: usize) {
     for other in 0..3 {
         assert!(!cluster.log(other).contains(WARNING), "a false alarm");
     }
-    cluster.run(member);
-    cluster.wait_for_log(member, WARNING).await;
+    cluster.run_until_logged(member, WARNING).await;
     cluster.wait_for_log(member, "the log is repaired").await;
     wait_for_value(cluster, member, "newer").await;
 }
@@ -81,8 +80,7 @@ async fn the_member_does_not_vote_until_it_is_repaired() {
     let deposed = async || readiness().await.contains("[-]leader");
     cluster.eventually("the leader steps down", deposed).await;
 
-    cluster.run(member);
-    cluster.wait_for_log(member, WARNING).await;
+    cluster.run_until_logged(member, WARNING).await;
     // This takes several election timeouts, in which the two would otherwise elect a leader.
     let write = cluster.put(survivor, "/v2/keys/other", "value=x").await;
     assert_eq!(write.status, 500, "{write:?}");

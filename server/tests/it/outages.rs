@@ -37,8 +37,7 @@ fn assert_refuses(address: SocketAddr, method: &str, form: &str) {
 async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads() {
     let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.leader().await;
-    let response = cluster.put(leader, "/v2/keys/k", "value=1").await;
-    assert_eq!(response.status, 201, "{response:?}");
+    cluster.create(leader, "/v2/keys/k", "value=1").await;
     cluster.wait_for_agreement().await;
     // Isolate the leader first, then a follower.
     for isolated in [leader, (leader + 1) % 3] {
@@ -76,8 +75,7 @@ async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads()
             "the age grew faster than the clock"
         );
         cluster.resume(one);
-        cluster.run(other);
-        cluster.wait_until_serving(other).await;
+        cluster.run_until_serving(other).await;
         cluster.leader().await;
         cluster.wait_for_agreement().await;
     }
@@ -89,21 +87,18 @@ async fn a_watch_that_outlasts_an_outage_dates_new_expirations_correctly() {
     let leader = cluster.leader().await;
     let (watched, other) = ((leader + 1) % 3, (leader + 2) % 3);
     // Cluster time, the replicated clock for TTLs, stops in an outage only while a TTL exists.
-    let response = cluster.put(leader, "/v2/keys/a", "ttl=600").await;
-    assert_eq!(response.status, 201, "{response:?}");
+    cluster.create(leader, "/v2/keys/a", "ttl=600").await;
     cluster.wait_for_agreement().await;
     let mut watch = cluster.client(watched).await;
     watch.open("/v2/keys/b?wait=true&stream=true").await;
     cluster.kill(leader);
     cluster.kill(other);
     tokio::time::sleep(3 * SLACK).await;
-    cluster.run(other);
-    cluster.wait_until_serving(other).await;
+    cluster.run_until_serving(other).await;
     write_via_member(&cluster, other, "back").await;
 
     let earliest = SystemTime::now() + Duration::from_secs(600) - SLACK;
-    let response = cluster.put(other, "/v2/keys/b", "ttl=600").await;
-    assert_eq!(response.status, 201, "{response:?}");
+    cluster.create(other, "/v2/keys/b", "ttl=600").await;
     let event = watch.piece().await.expect("an event");
     let event: serde_json::Value = serde_json::from_str(&event).expect("JSON");
     let expiration = event["node"]["expiration"].as_str().and_then(parse_time);
@@ -116,8 +111,7 @@ async fn a_paused_leader_serves_no_stale_read() {
     let cluster = Cluster::start(3, &[]).await;
     let old = cluster.leader().await;
     let addresses = cluster.addresses();
-    let response = cluster.put(old, "/v2/keys/k", "value=1").await;
-    assert_eq!(response.status, 201, "{response:?}");
+    cluster.create(old, "/v2/keys/k", "value=1").await;
     cluster.pause(old).await;
     // These requests wait in the paused leader's sockets.
     let address = addresses[old];
@@ -198,8 +192,7 @@ async fn members_are_restarted_one_by_one_and_no_write_fails() {
         let from = Instant::now();
         cluster.shut_down(member).await;
         stopped.push((member, from, Instant::now()));
-        cluster.run(member);
-        cluster.wait_until_serving(member).await;
+        cluster.run_until_serving(member).await;
     }
 
     let mut times = Vec::new();

@@ -89,37 +89,22 @@ async fn an_unverified_peer_is_refused_and_logged() {
     let files = flags(&cluster, suspect);
     let untrusted_ca = Authority::new("strangers");
     let cases = [
-        (None, auto, "tls_no_certificate"),
-        (
-            Some(untrusted_ca.sign("quorate", |_| {})),
-            files.clone(),
-            "tls_unknown_ca",
-        ),
-        (
-            Some(trusted_ca.sign("quorate", expired)),
-            files.clone(),
-            "tls_expired",
-        ),
-        (
-            Some(trusted_ca.sign("else", |_| {})),
-            files.clone(),
-            "tls_cn",
-        ),
+        (None, "tls_no_certificate"),
+        (Some(untrusted_ca.sign("quorate", |_| {})), "tls_unknown_ca"),
+        (Some(trusted_ca.sign("quorate", expired)), "tls_expired"),
+        (Some(trusted_ca.sign("else", |_| {})), "tls_cn"),
     ];
-    for (pair, flags, reason) in cases {
+    for (pair, reason) in cases {
+        let flags = if pair.is_some() { &files } else { &auto };
         if let Some(pair) = pair {
             install_certificate(&cluster, suspect, pair);
         }
-        cluster.set_flags(suspect, flags);
-        let since = cluster.log(suspect).len();
-        cluster.run(suspect);
+        cluster.set_flags(suspect, flags.clone());
         // Both sides log the reason: one operator can fix the certificate, the other sees the
         // attempt.
         let expected_text = format!("\"reason\":\"{reason}\"");
+        cluster.run_until_logged(suspect, &expected_text).await;
         cluster.wait_for_log(other, &expected_text).await;
-        cluster
-            .wait_for_log_since(suspect, since, &expected_text)
-            .await;
         let name = format!("quorate_peer_refused_total{{reason=\"{reason}\",by=\"this\"}}");
         let counted = async || cluster.metric_is_nonzero(other, &name).await;
         cluster.eventually(&name, counted).await;
@@ -136,6 +121,6 @@ async fn an_unverified_peer_is_refused_and_logged() {
     // A valid certificate does not make a wiped directory a member.
     cluster.wipe(suspect);
     cluster.run(suspect);
-    assert_eq!(cluster.wait_for_exit(suspect).await, Some(1));
+    cluster.expect_exit(suspect, 1).await;
     write(&cluster, "on").await;
 }

@@ -101,57 +101,23 @@ async fn metrics_count_requests() {
         server.ask(method, target, form).await;
     }
     let metrics = metrics(&server).await;
-    for (name, labels, expected) in [
-        ("etcd_server_has_leader", &[][..], 1.0),
-        ("etcd_server_health_success", &[], 1.0),
-        ("etcd_debugging_mvcc_keys_total", &[], 1.0),
-        (
-            "etcd_debugging_store_writes_total",
-            &[("action", "set")],
-            1.0,
-        ),
-        (
-            "etcd_debugging_store_reads_total",
-            &[("action", "get")],
-            1.0,
-        ),
-        (
-            "etcd_debugging_store_reads_total",
-            &[("action", "getRecursive")],
-            1.0,
-        ),
-        (
-            "etcd_debugging_store_reads_failed_total",
-            &[("action", "get")],
-            1.0,
-        ),
-        ("etcd_debugging_store_watch_requests_total", &[], 1.0),
+    metrics.assert_samples(&[
+        "etcd_server_has_leader 1",
+        "etcd_server_health_success 1",
+        "etcd_debugging_mvcc_keys_total 1",
+        r#"etcd_debugging_store_writes_total{action="set"} 1"#,
+        r#"etcd_debugging_store_reads_total{action="get"} 1"#,
+        r#"etcd_debugging_store_reads_total{action="getRecursive"} 1"#,
+        r#"etcd_debugging_store_reads_failed_total{action="get"} 1"#,
+        "etcd_debugging_store_watch_requests_total 1",
         // As in etcd, neither the invalid request nor the watch is counted.
-        ("etcd_http_received_total", &[("method", "PUT")], 1.0),
-        ("etcd_http_received_total", &[("method", "GET")], 2.0),
-        ("etcd_http_received_total", &[("method", "QGET")], 1.0),
-        (
-            "etcd_http_failed_total",
-            &[("method", "GET"), ("code", "404")],
-            1.0,
-        ),
-        (
-            "etcd_http_successful_duration_seconds_count",
-            &[("method", "GET")],
-            1.0,
-        ),
-        (
-            "quorate_http_phase_seconds_count",
-            &[("phase", "member")],
-            4.0,
-        ),
-    ] {
-        assert_eq!(
-            metrics.values(name, labels),
-            [expected],
-            "{name} {labels:?}"
-        );
-    }
+        r#"etcd_http_received_total{method="PUT"} 1"#,
+        r#"etcd_http_received_total{method="GET"} 2"#,
+        r#"etcd_http_received_total{method="QGET"} 1"#,
+        r#"etcd_http_failed_total{method="GET",code="404"} 1"#,
+        r#"etcd_http_successful_duration_seconds_count{method="GET"} 1"#,
+        r#"quorate_http_phase_seconds_count{phase="member"} 4"#,
+    ]);
 }
 
 #[tokio::test]

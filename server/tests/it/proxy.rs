@@ -31,6 +31,12 @@ pub(crate) async fn start(cluster: &Cluster, more: &[&str]) -> TestServer {
     TestServer::start(&flags).await
 }
 
+async fn with_one_member(proxy_flags: &[&str]) -> (Cluster, TestServer) {
+    let cluster = Cluster::start(1, &[]).await;
+    let proxy = start(&cluster, proxy_flags).await;
+    (cluster, proxy)
+}
+
 async fn endpoints(proxy: &TestServer) -> BTreeSet<String> {
     let response = proxy.get("/v2/config/local/proxy").await;
     assert_eq!(response.status, 200);
@@ -83,8 +89,7 @@ async fn a_readonly_proxy_accepts_only_get() {
     let flags = ["--proxy=readonly", &cluster.initial_cluster_flag()];
     let proxy = TestServer::start(&flags).await;
     write(&cluster, "one").await;
-    let read = proxy.get("/v2/keys/k").await;
-    assert!(read.body.contains("\"one\""), "{}", read.body);
+    assert_contains(&proxy.get("/v2/keys/k").await.body, "\"one\"");
     for method in ["PUT", "POST", "DELETE", "HEAD"] {
         let refused = proxy.ask(method, "/v2/keys/k", "").await;
         assert_eq!((refused.status, &*refused.body), (501, ""), "{method}");
@@ -202,8 +207,7 @@ async fn watchers(cluster: &Cluster) -> u64 {
 async fn watches_of_one_key_share_one_upstream_watch() {
     const WATCHERS: usize = 500;
     let _ = quorate::server::raise_files();
-    let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, &[]).await;
+    let (cluster, proxy) = with_one_member(&[]).await;
     let (mut polls, mut streams) = (Vec::new(), Vec::new());
     for _ in 0..WATCHERS {
         polls.push(proxy.watch("/v2/keys/k?wait=true").await);
@@ -225,8 +229,7 @@ async fn watches_of_one_key_share_one_upstream_watch() {
         assert!(stream.is_idle());
     }
     for poll in &mut polls {
-        let event = poll.piece().await.expect("an event");
-        assert!(event.contains("\"value\":\"one\""), "{event}");
+        poll.expect_piece("\"value\":\"one\"").await;
         assert_eq!(poll.piece().await, None);
     }
     // Returning clients are served from the proxy's buffer, which it keeps while the key is active.
@@ -292,8 +295,7 @@ async fn event_streams_share_the_upstream_watch_too() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_proxy_serves_http2() {
-    let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, &[]).await;
+    let (_cluster, proxy) = with_one_member(&[]).await;
     let mut sender = http2::connect(proxy.address).await;
     for (method, status) in [("PUT", 201), ("GET", 200)] {
         let url = format!("http://{}/v2/keys/k?value=two", proxy.address);
@@ -309,8 +311,7 @@ async fn the_proxy_serves_http2() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_watch_without_subscribers_ends() {
-    let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, &[]).await;
+    let (cluster, proxy) = with_one_member(&[]).await;
     let stream = proxy.watch("/v2/keys/k?wait=true&stream=true").await;
     assert_eq!(watchers(&cluster).await, 1);
     drop(stream);
@@ -323,8 +324,7 @@ async fn a_busy_watch_without_subscribers_ends() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_shared_watch_starts_at_its_own_index() {
-    let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, &[]).await;
+    let (cluster, proxy) = with_one_member(&[]).await;
     let (mut far, mut next) = (proxy.client().await, proxy.client().await);
     far.open("/v2/keys/k?wait=true&stream=true&waitIndex=5")
         .await;
@@ -347,8 +347,7 @@ async fn each_shared_watch_starts_at_its_own_index() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_reader_misses_nothing_and_delays_no_other() {
     const EVENTS: usize = 400;
-    let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, &[]).await;
+    let (cluster, proxy) = with_one_member(&[]).await;
     let mut slow = Client::connect_narrow(proxy.address).await;
     let mut quick = proxy.client().await;
     for client in [&mut slow, &mut quick] {
@@ -374,8 +373,7 @@ async fn a_slow_reader_misses_nothing_and_delays_no_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overlong_watch_key_is_refused_by_the_member() {
-    let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, &[]).await;
+    let (_cluster, proxy) = with_one_member(&[]).await;
     for length in [32_770, 60_000] {
         let target = format!("/v2/keys/{}?wait=true", "a".repeat(length));
         let refused = proxy.get(&target).await;
@@ -399,8 +397,7 @@ async fn a_watch_survives_its_member() {
         for stream in [&mut stream, &mut other] {
             stream.expect_piece(&format!("\"value\":\"{value}\"")).await;
         }
-        cluster.run(member);
-        cluster.wait_until_serving(member).await;
+        cluster.run_until_serving(member).await;
     }
 }
 
@@ -468,8 +465,7 @@ async fn a_hanging_member_is_demoted_before_its_request_times_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn starting_a_watch_takes_only_one_in_flight_slot() {
-    let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, &["--max-connections=1"]).await;
+    let (cluster, proxy) = with_one_member(&["--max-connections=1"]).await;
     let mut stream = proxy.client().await;
     let opened = stream.open("/v2/keys/k?wait=true&stream=true").await;
     assert_eq!(opened.status, 200, "{opened:?}");
@@ -479,8 +475,7 @@ async fn starting_a_watch_takes_only_one_in_flight_slot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_count_against_the_budget_of_a_proxy() {
-    let cluster = Cluster::start(1, &[]).await;
-    let proxy = start(&cluster, &["--client-memory-bytes=16MiB"]).await;
+    let (_cluster, proxy) = with_one_member(&["--client-memory-bytes=16MiB"]).await;
     let head = "PUT /v2/keys/a HTTP/1.1\r\nHost: x\r\nContent-Length: 200000\r\n\r\n";
     let (request, mut stalled) = (head.to_owned() + &"x".repeat(100_000), Vec::new());
     for _ in 0..100 {
@@ -519,11 +514,8 @@ async fn the_proxy_never_forwards_to_itself() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_proxy_stops_promptly_despite_open_watches() {
     let cluster = Cluster::start(1, &[]).await;
-    let scratch = Scratch::new();
-    let proxy = Process::start(
-        &scratch.join("data"),
-        &["--proxy=on", &cluster.initial_cluster_flag()],
-    );
+    let flags = ["--proxy=on", &cluster.initial_cluster_flag()];
+    let proxy = Process::start(&cluster.path("proxy"), &flags);
     let mut poll = Client::connect(proxy.address).await;
     poll.open("/v2/keys/k?wait=true").await;
     let ended = tokio::task::spawn_blocking(move || proxy.signal_and_wait(Signal::TERM).0);

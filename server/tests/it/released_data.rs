@@ -9,14 +9,13 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt as _;
 use quorate_harness::Signal;
 use serde_json::Value;
-use tonic::Code;
 
 use crate::support::client::Client;
 use crate::support::files::unpack;
 use crate::support::harness::Scratch;
 use crate::support::process::Process;
-use crate::support::v3;
 use crate::support::wait::eventually;
+use crate::support::{errors, v3};
 
 /// `root:secret`.
 const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
@@ -95,7 +94,7 @@ async fn check_v3(address: SocketAddr, v2: &mut Client, was_written_without_v3: 
     let client = v3::connect_as_user(address, "first").await;
     assert!(v3::get(&client, "/first/swapped").await.is_some());
     let denied = client.range(v3::range_request("/second/swapped", "")).await;
-    v3::assert_fails(denied, Code::PermissionDenied, "permission denied");
+    v3::assert_fails(denied, errors::PERMISSION_DENIED);
 }
 
 async fn replay(client: &mut Client, exchange: &Value) {

@@ -19,6 +19,11 @@ const STEPPED_ASIDE_GAUGE: &str = "quorate_stepped_aside";
 const MOVES_AT_ONCE: [(&str, &str); 1] = [("X-Quorate-Failover", "immediate")];
 const V2_STREAM: &str = "/v2/keys/k?wait=true&stream=true";
 
+async fn pause_peers(cluster: &Cluster) {
+    cluster.pause(1).await;
+    cluster.pause(2).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests() {
     let cluster = Cluster::start(3, &[]).await;
@@ -28,9 +33,7 @@ async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests(
     let mut v3_watch = Watches::open(&client, watch_request("k", "", 0)).await;
     let mut v2_watch = cluster.client(0).await;
     v2_watch.open_with(V2_STREAM, &MOVES_AT_ONCE).await;
-    for peer in [1, 2] {
-        cluster.pause(peer).await;
-    }
+    pause_peers(&cluster).await;
 
     let ended = v3_watch.next().await.expect_err("the stream ends");
     // Use a new connection, because the member is closing the first one with GOAWAY.
@@ -78,9 +81,7 @@ async fn unknown_clients_wait_until_the_member_serves_again() {
     let mut v3_watch = Watches::open(&grpc, watch_request("/k", "", 0)).await;
     let mut v2_watch = cluster.client(0).await;
     v2_watch.open(V2_STREAM).await;
-    for peer in [1, 2] {
-        cluster.pause(peer).await;
-    }
+    pause_peers(&cluster).await;
     cluster.wait_for_log(0, "stepping aside").await;
 
     let mut late_watch = cluster.client(0).await;
@@ -107,9 +108,7 @@ async fn unknown_clients_wait_until_the_member_serves_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn python_etcd_is_sent_away_by_a_broken_connection() {
     let cluster = Cluster::start(3, &[]).await;
-    for peer in [1, 2] {
-        cluster.pause(peer).await;
-    }
+    pause_peers(&cluster).await;
     cluster.wait_for_log(0, "stepping aside").await;
     let agent = [("User-Agent", "python-urllib3/2.5.0")];
     let (mut reader, mut writer) = (cluster.client(0).await, cluster.client(0).await);

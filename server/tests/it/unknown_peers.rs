@@ -18,10 +18,7 @@ use crate::support::process::{command, spawn};
 async fn members_of_another_token_are_refused_and_counted() {
     let cluster = Cluster::start(3, &[]).await;
     let scratch = crate::support::harness::Scratch::new();
-    let peers = format!(
-        "m0=http://{},m9=http://127.0.0.1:1",
-        cluster.peer_address(0)
-    );
+    let peers = format!("m0={},m9=http://127.0.0.1:1", cluster.peer_url(0));
     let mut unknown_peer = command(
         &scratch.join("data"),
         &[

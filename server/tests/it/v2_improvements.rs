@@ -7,16 +7,14 @@ use crate::support::harness::TestServer;
 async fn a_stream_from_a_past_index_continues_with_live_events() {
     let server = TestServer::start(&[]).await;
     for value in 0..3 {
-        server
-            .ask("PUT", "/v2/keys/a", &format!("value={value}"))
-            .await;
+        server.put("/v2/keys/a", &format!("value={value}")).await;
     }
     let mut stream = server.client().await;
     let head = stream
         .open("/v2/keys/a?wait=true&stream=true&waitIndex=1")
         .await;
     assert_eq!((head.status, head.index()), (200, 5));
-    server.ask("PUT", "/v2/keys/a", "value=3").await;
+    server.put("/v2/keys/a", "value=3").await;
     for index in 3..=6 {
         stream
             .expect_piece(&format!(
@@ -43,13 +41,13 @@ async fn the_removal_of_the_watched_node_arrives_once() {
 #[tokio::test]
 async fn recursive_watches_skip_hidden_keys() {
     let server = TestServer::start(&[]).await;
-    server.ask("PUT", "/v2/keys/d/_h", "value=1").await;
+    server.put("/v2/keys/d/_h", "value=1").await;
     let live = server.watch("/v2/keys/d?wait=true&recursive=true").await;
     let past = server
         .watch("/v2/keys/d?wait=true&recursive=true&waitIndex=1")
         .await;
-    server.ask("PUT", "/v2/keys/d/_h", "value=2").await;
-    server.ask("PUT", "/v2/keys/d/seen", "value=3").await;
+    server.put("/v2/keys/d/_h", "value=2").await;
+    server.put("/v2/keys/d/seen", "value=3").await;
     for mut watch in [live, past] {
         watch.expect_piece("\"key\":\"/d/seen\"").await;
     }
@@ -101,11 +99,8 @@ async fn history_is_far_longer_than_1000_events() {
     const EVENTS: usize = 3000;
     let server = TestServer::start(&[]).await;
     write_many(&server, EVENTS, 1).await;
-    let mut stream = server.client().await;
-    let head = stream
-        .open("/v2/keys/?wait=true&stream=true&recursive=true&waitIndex=1")
-        .await;
-    assert_eq!(head.status, 200);
+    let target = "/v2/keys/?wait=true&stream=true&recursive=true&waitIndex=1";
+    let mut stream = server.watch(target).await;
     for index in (3..).take(EVENTS) {
         stream
             .expect_piece(&format!("\"modifiedIndex\":{index},"))

@@ -18,8 +18,7 @@ async fn three_processes_are_one_cluster() {
         let found = cluster.get(member, "/v2/members").await.document();
         let found = found["members"].as_array().expect("members");
         let urls: BTreeSet<_> = found.iter().map(|m| m["peerURLs"][0].as_str()).collect();
-        let peers = (0..3).map(|member| format!("http://{}", cluster.peer_address(member)));
-        let peers: Vec<_> = peers.collect();
+        let peers = [0, 1, 2].map(|member| cluster.peer_url(member));
         assert_eq!(urls, peers.iter().map(|url| Some(url.as_str())).collect());
     }
     let leader = cluster.leader().await;
@@ -137,6 +136,5 @@ async fn a_proxy_uses_its_saved_members_when_the_flags_name_none() {
         &data,
         &["--proxy=on", "--initial-cluster=a=http://127.0.0.1:1"],
     );
-    let read = second.get("/v2/keys/k").await;
-    assert!(read.body.contains("\"one\""), "{}", read.body);
+    assert_contains(&second.get("/v2/keys/k").await.body, "\"one\"");
 }

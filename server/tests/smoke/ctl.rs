@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::support::ctl::{Ctl, Running, with_cluster};
+use crate::support::ctl::{Ctl, Running, output_of, with_cluster};
 use crate::support::exit;
 use crate::support::programs::ctl_program;
 
@@ -78,10 +78,8 @@ async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
     .await;
     ctl.ok("--api v3 status").await;
 
-    let with_variable = async |arguments: &str| {
-        let mut running = Running::start(ctl.command(arguments).env("ETCDCTL_API", "3"));
-        running.exits(0).await.stdout
-    };
+    let with_variable =
+        async |arguments: &str| output_of(ctl.command(arguments).env("ETCDCTL_API", "3")).await;
     assert_eq!(with_variable("get /a").await, "/a\n1\n");
     assert_eq!(with_variable("set /a 2").await, "2\n");
     assert!(with_variable("--json member list").await.contains("leader"));

@@ -47,8 +47,7 @@ async fn writes_survive_a_shutdown_and_a_kill() {
 
 #[test]
 fn an_interrupt_causes_a_clean_shutdown() {
-    let scratch = Scratch::new();
-    let server = Process::start(&scratch.join("data"), &[]);
+    let (_scratch, server) = Process::in_scratch(&[]);
     assert_eq!(server.signal_and_wait(Signal::INT).0, Some(0));
 }
 
@@ -56,9 +55,8 @@ fn an_interrupt_causes_a_clean_shutdown() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_stalled_log_reader_blocks_nothing() {
-    let scratch = Scratch::new();
     let flags = ["--log-slow-requests=1ns"];
-    let mut server = Process::start(&scratch.join("data"), &flags);
+    let (_scratch, mut server) = Process::in_scratch(&flags);
     let pipe_bytes =
         rustix::pipe::fcntl_setpipe_size(server.log.get_ref(), 4_096).expect("a small pipe");
     let mut client = Client::connect(server.address).await;

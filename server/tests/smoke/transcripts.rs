@@ -112,15 +112,9 @@ fn show(actual: &mut String, response: &Response) {
             let _ = write!(actual, " {name}: {value}");
         }
     }
-    if response
-        .header("Content-Type")
-        .is_some_and(|kind| kind != "application/json")
-    {
-        let _ = write!(
-            actual,
-            " {}",
-            response.header("Content-Type").expect("a type")
-        );
+    let kind = response.header("Content-Type");
+    if let Some(kind) = kind.filter(|&kind| kind != "application/json") {
+        let _ = write!(actual, " {kind}");
     }
     actual.push('\n');
     show_body(actual, &response.body);

@@ -179,10 +179,6 @@ async fn a_snapshot_restores_keys_leases_and_grants() {
     assert_eq!(lease["grantedTTL"], "900");
     assert_eq!(lease["keys"], json!([b64("leased")]));
     // A backup must not hold the secret with which the live cluster's tokens can be forged.
-    Session {
-        token: root.token,
-        ..guest
-    }
-    .fails("lease/leases", "{}", "invalid auth token")
-    .await;
+    let old = guest.with_token(&root.token);
+    old.fails("lease/leases", "{}", "invalid auth token").await;
 }

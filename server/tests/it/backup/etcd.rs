@@ -13,7 +13,7 @@ use serde_json::Value as Json;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::{Ctl, keys, status_as};
+use super::{Ctl, keys, status_as, value};
 use crate::support::files::{copy, files, testdata};
 use crate::support::process::run;
 use crate::support::programs::ctl_program;
@@ -211,8 +211,5 @@ fn the_commands_in_the_servers_refusal_work() {
         run(shell.current_dir(ctl.path("")));
     }
     let server = ctl.serve("it's $old.quorate");
-    assert_eq!(
-        keys(server.address, "GET", "/queue/_h").field("value"),
-        "hidden"
-    );
+    assert_eq!(value(&server, "/queue/_h"), "hidden");
 }

@@ -11,7 +11,9 @@ use super::import_v3::contents;
 use super::{Ctl, on};
 use crate::support::cluster::Cluster;
 use crate::support::process::{Process, spawn};
-use crate::support::v3::{connect, delete, enable_auth, get, grant, put, put_leased, put_request};
+use crate::support::v3::{
+    connect, delete, enable_auth, get, grant, put, put_leased, put_request, revoke,
+};
 
 pub(super) struct Importer {
     pub(super) process: quorate_harness::Process,
@@ -81,9 +83,7 @@ async fn the_cutover_includes_late_changes_and_undoes_other_writers() {
     delete(&to, "c", "").await;
     grant(&to, 3, 600).await;
     delete(&from, "d", "").await;
-    from.lease_revoke(pb::LeaseRevokeRequest { id: 1 })
-        .await
-        .expect("revoked");
+    revoke(&from, 1).await;
     grant(&from, 2, 700).await;
     put_leased(&from, b"e", b"leased", 2).await;
     importer.cut_over();

@@ -8,14 +8,10 @@ use quorate_harness::{Signal, Wait};
 use serde_json::json;
 
 use super::follow::Importer;
-use super::{Ctl, keys, on, put};
+use super::{Ctl, keys, on, put, raise_index, value, watch_from};
 use crate::support::assert_contains;
 use crate::support::blocking::ask;
 use crate::support::process::Process;
-
-fn value(server: &Process, key: &str) -> String {
-    keys(server.address, "GET", key).field("value")
-}
 
 #[test]
 fn an_export_imports_to_the_same_subtree() {
@@ -206,13 +202,7 @@ fn follow_copies_changes_until_it_is_interrupted() {
     }
     copied.push(is_copied("/a/_h/new"));
     // This clears the source's history.
-    ask(
-        source.address,
-        "PUT",
-        "/admin/index",
-        r#"{"index":5000000000}"#,
-    )
-    .expect("a response");
+    raise_index(&source, 5_000_000_000);
     copied.push(is_copied("/after-gap"));
     // No watch reports a refresh.
     put(&source, &["/lock?ttl=9000&refresh=true"]);
@@ -231,12 +221,8 @@ fn follow_copies_changes_until_it_is_interrupted() {
 #[test]
 fn the_index_only_rises_and_only_in_cluster_format_2() {
     let ctl = Ctl::new();
-    let raise = |server: &Process, index: u64| {
-        let body = json!({ "index": index }).to_string();
-        ask(server.address, "PUT", "/admin/index", &body).expect("a response")
-    };
     let old = Process::start(&ctl.path("old"), &["--cluster-format=1"]);
-    assert_eq!(raise(&old, 500).status, 409);
+    assert_eq!(raise_index(&old, 500).status, 409);
 
     // Each clean stop writes a checkpoint, which the next start verifies.
     let server = ctl.serve("data");
@@ -244,21 +230,15 @@ fn the_index_only_rises_and_only_in_cluster_format_2() {
     keys(server.address, "DELETE", "/a");
     server.signal_and_wait(Signal::TERM);
     let server = ctl.serve("data");
-    assert_eq!(raise(&server, u64::MAX).status, 400);
-    assert_eq!(raise(&server, 500).document()["index"], 500);
+    assert_eq!(raise_index(&server, u64::MAX).status, 400);
+    assert_eq!(raise_index(&server, 500).document()["index"], 500);
     put(&server, &["/a"]);
-    assert_eq!(raise(&server, 20).document()["index"], 501);
+    assert_eq!(raise_index(&server, 20).document()["index"], 501);
     let quoted = ask(server.address, "PUT", "/admin/index", r#"{"index":"20.0"}"#);
     assert_eq!(quoted.expect("a response").status, 200);
     server.signal_and_wait(Signal::TERM);
     let server = ctl.serve("data");
-    let watch = |index| {
-        keys(
-            server.address,
-            "GET",
-            &format!("/a?wait=true&waitIndex={index}"),
-        )
-    };
+    let watch = |index| watch_from(server.address, "/a", index);
     assert_eq!(watch(500).document()["errorCode"], 401);
     assert_eq!(watch(501).number("modifiedIndex"), 501);
 }

@@ -6,12 +6,13 @@ use quorate::proto as pb;
 use serde_json::json;
 use tonic::Code;
 
-use super::{Ctl, keys, on};
-use crate::support::exit;
+use super::{Ctl, on, value};
 use crate::support::process::{Process, quoratectl};
 use crate::support::v3::{
-    connect, enable_auth, get, grant, op, put, put_request, range_request, txn_request,
+    assert_fails, connect, enable_auth, get, grant, op, put, put_request, range_request, revoke,
+    txn_request,
 };
+use crate::support::{errors, exit};
 
 fn import(source: &Process, target: &Process, flags: &str) -> String {
     on(
@@ -59,10 +60,7 @@ async fn keys_keep_their_revisions_and_leases() {
     let to = connect(target.address);
     let imported = contents(&to).await;
     assert!(imported.1 == kvs);
-    assert_eq!(
-        keys(target.address, "GET", "/a/b").field("value"),
-        "\0value"
-    );
+    assert_eq!(value(&target, "/a/b"), "\0value");
     ctl.run(&import(&source, &target, ""));
     assert!(
         contents(&to).await == imported,
@@ -73,20 +71,12 @@ async fn keys_keep_their_revisions_and_leases() {
         revision: revision + 1,
         ..range_request("/a", "")
     };
-    assert!(
-        to.range(resumed)
-            .await
-            .unwrap_err()
-            .message()
-            .ends_with("compacted")
-    );
+    assert_fails(to.range(resumed).await, errors::COMPACTED);
     assert!(put(&to, "/a", "new").await > revision);
     assert_eq!(get(&to, "/a").await.unwrap().version, 3);
     let unused = to.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 8, keys: false });
     assert_eq!(unused.await.unwrap().granted_ttl, 900);
-    to.lease_revoke(pb::LeaseRevokeRequest { id: -7 })
-        .await
-        .unwrap();
+    revoke(&to, -7).await;
     assert_eq!(contents(&to).await.1.len(), 5);
 }
 

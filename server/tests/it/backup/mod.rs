@@ -18,14 +18,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::Value as Json;
 
 use crate::support::blocking;
-use crate::support::client::{Client, Response};
+use crate::support::client::Response;
 use crate::support::harness::Scratch;
 use crate::support::process::{Process, quoratectl};
+use crate::support::session::{basic, get_as};
 
 struct Ctl(Scratch);
 
@@ -84,6 +83,20 @@ fn keys(address: SocketAddr, method: &str, target: &str) -> Response {
     blocking::ask(address, method, &format!("/v2/keys{target}"), "").expect("a response")
 }
 
+fn value(server: &Process, key: &str) -> String {
+    keys(server.address, "GET", key).field("value")
+}
+
+fn raise_index(server: &Process, index: u64) -> Response {
+    let body = format!(r#"{{"index":{index}}}"#);
+    blocking::ask(server.address, "PUT", "/admin/index", &body).expect("a response")
+}
+
+fn watch_from(address: SocketAddr, key: &str, index: u64) -> Response {
+    let target = format!("{key}?wait=true&waitIndex={index}");
+    keys(address, "GET", &target)
+}
+
 /// Sends a v2 PUT for each target, which is a key with an optional query.
 #[track_caller]
 fn put(server: &Process, targets: &[&str]) {
@@ -95,10 +108,6 @@ fn put(server: &Process, targets: &[&str]) {
 
 /// The status of a GET with `credentials`, given as `user:password`.
 async fn status_as(server: &Process, credentials: &str, target: &str) -> u16 {
-    let basic = format!("Basic {}", STANDARD.encode(credentials));
-    let mut client = Client::connect(server.address).await;
-    client
-        .ask_with("GET", target, &[("Authorization", &basic)], "")
-        .await
-        .status
+    let response = get_as(server.address, target, &basic(credentials)).await;
+    response.status
 }

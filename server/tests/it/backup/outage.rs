@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::etcd_v3::records_of;
 use super::format::{encode, sample};
 use super::restore::restore_member;
-use super::{Ctl, keys, on, put};
+use super::{Ctl, keys, on, put, value};
 use crate::support::cluster::{Cluster, TIMEOUT};
 use crate::support::files::files;
 use crate::support::process::Process;
@@ -123,7 +123,7 @@ fn a_stopped_members_directory_is_read_without_a_change() {
     let again = fs::read(ctl.path("again")).unwrap();
     assert_eq!(values(&again), ["checkpointed", "logged"]);
     let restored = ctl.serve("restored");
-    assert_eq!(keys(restored.address, "GET", "/b").field("value"), "logged");
+    assert_eq!(value(&restored, "/b"), "logged");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn a_checkpoint_is_saved_without_its_log() {
     }
     ctl.run("snapshot restore backup --data-dir=restored");
     let restored = ctl.serve("restored");
-    assert_eq!(keys(restored.address, "GET", "/b").field("value"), "last");
+    assert_eq!(value(&restored, "/b"), "last");
 }
 
 #[tokio::test]
@@ -219,8 +219,7 @@ async fn a_restored_member_can_be_forced_to_start_alone() {
     ] {
         restore_member(&ctl, &cluster, member, &format!("backup {flags}"));
         if member == 1 {
-            cluster.run(member);
-            cluster.wait_for_log(member, "waiting for").await;
+            cluster.run_until_logged(member, "waiting for").await;
             cluster.kill(member);
         }
         cluster.run_with(member, &["--force-new-cluster"]);

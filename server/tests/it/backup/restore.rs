@@ -11,7 +11,7 @@ use std::{fs, thread};
 use serde_json::Value as Json;
 
 use super::format::{decode, encode, sample};
-use super::{Ctl, keys, on, put, status_as};
+use super::{Ctl, keys, on, put, raise_index, status_as, watch_from};
 use crate::support::cluster::Cluster;
 use crate::support::files::files;
 use crate::support::process::{quoratectl, run};
@@ -34,11 +34,7 @@ async fn a_backup_under_load_restores_to_the_state_at_its_index() {
     let large = format!("value={}", "x".repeat(300_000));
     for writer in 0..WRITERS {
         let target = format!("/v2/keys/k/{writer}/_large");
-        assert!(
-            crate::support::blocking::ask(source.address, "PUT", &target, &large)
-                .expect("sent")
-                .is_done()
-        );
+        assert!(source.ask("PUT", &target, &large).await.is_done());
     }
     let (address, started) = (source.address, Barrier::new(WRITERS + 1));
     // Each writer records its events by index, until it has made five writes after the backup.
@@ -101,11 +97,7 @@ async fn a_backup_under_load_restores_to_the_state_at_its_index() {
             .flat_map(|it| it["nodes"].as_array().expect("keys"));
         let found: BTreeMap<_, _> = nodes.map(|node| (node["key"].to_string(), node)).collect();
         assert_eq!(found, expected);
-        let watch = keys(
-            address,
-            "GET",
-            &format!("/k?wait=true&waitIndex={}", last + 1),
-        );
+        let watch = watch_from(address, "/k", last + 1);
         assert_eq!(watch.document()["errorCode"], 401);
     }
     let written = cluster.put(0, "/v2/keys/new", "ttl=600").await;
@@ -114,8 +106,7 @@ async fn a_backup_under_load_restores_to_the_state_at_its_index() {
         written.header("x-etcd-cluster-id").expect("an ID"),
         saved["clusterId"]
     );
-    cluster.kill(1);
-    cluster.run(1);
+    cluster.kill_and_run(1);
     cluster.leader().await;
     cluster.wait_for_agreement().await;
 }
@@ -150,9 +141,7 @@ async fn ttls_users_and_roles_survive_and_only_root_can_save() {
         &on(&source, "-u alice:wonder snapshot save backup"),
         "root role",
     );
-    let raise =
-        crate::support::blocking::ask(source.address, "PUT", "/admin/index", r#"{"index":99}"#);
-    assert_eq!(raise.expect("a response").status, 401);
+    assert_eq!(raise_index(&source, 99).status, 401);
     ctl.run(&on(&source, "-u root:secret snapshot save backup"));
     assert_eq!(
         ctl.path("backup")
@@ -168,14 +157,9 @@ async fn ttls_users_and_roles_survive_and_only_root_can_save() {
     // The first start completes the restore; a crash after it must lose nothing.
     drop(ctl.serve("default.quorate"));
     let restored = ctl.serve("default.quorate");
-    assert_eq!(
-        status_as(&restored, "alice:wonder", "/v2/keys/app").await,
-        200
-    );
-    assert_eq!(
-        status_as(&restored, "alice:wonder", "/v2/keys/empty").await,
-        401
-    );
+    for (target, status) in [("/v2/keys/app", 200), ("/v2/keys/empty", 401)] {
+        assert_eq!(status_as(&restored, "alice:wonder", target).await, status);
+    }
     assert!((480..=600).contains(&keys(restored.address, "GET", "/empty").number("ttl")));
     assert!((780..=900).contains(&keys(restored.address, "GET", "/_h/%ff").number("ttl")));
     ctl.run(&on(&restored, "-u root:secret snapshot save again"));
@@ -197,11 +181,7 @@ fn restoring_twice_repeats_no_index_and_restored_keys_expire() {
         let restored = ctl.json(&format!("snapshot restore backup --data-dir={target}"));
         let index = restored["index"].as_u64().expect("an index");
         let server = ctl.serve(restored["dataDir"].as_str().expect("a path"));
-        let event = keys(
-            server.address,
-            "GET",
-            &format!("/c?wait=true&waitIndex={}", index + 1),
-        );
+        let event = watch_from(server.address, "/c", index + 1);
         assert_eq!(event.document()["action"], "expire");
         index
     });
@@ -331,10 +311,8 @@ async fn only_members_restored_from_one_file_form_a_cluster() {
         if let Some(file) = file {
             restore_member(&ctl, &cluster, 1, &flags(file, 1));
         }
-        let logged = file.map_or(0, |_| cluster.log(1).len());
-        cluster.run(1);
         cluster
-            .wait_for_log_since(1, logged, "from the same backup file")
+            .run_until_logged(1, "from the same backup file")
             .await;
         cluster.kill(1);
         assert!((0..2).all(|member| !quorate_runtime::is_initialized(cluster.data_dir(member))));
@@ -355,18 +333,15 @@ async fn a_member_that_joins_a_restored_cluster_gets_the_data() {
     fs::write(ctl.path("backup"), encode(sample()[..4].to_vec())).expect("written");
     let mut cluster = Cluster::new(2, &["--initial-cluster-state=existing"]);
     let alone = format!(
-        "backup --name=m0 --initial-cluster=m0=http://{}",
-        cluster.peer_address(0)
+        "backup --name=m0 --initial-cluster=m0={}",
+        cluster.peer_url(0)
     );
     restore_member(&ctl, &cluster, 0, &alone);
     cluster.run(0);
     cluster.leader().await;
     let addresses = cluster.addresses();
-    ctl.run(&format!(
-        "--endpoints={} member add m1 http://{}",
-        addresses[0],
-        cluster.peer_address(1)
-    ));
+    let add = format!("member add m1 {}", cluster.peer_url(1));
+    ctl.run(&format!("--endpoints={} {add}", addresses[0]));
     cluster.run(1);
     cluster.leader().await;
     // The new member refuses reads while it lags behind the leader.

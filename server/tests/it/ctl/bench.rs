@@ -9,7 +9,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{Ctl, TIMEOUT, with_server};
 use crate::support::exit;
-use crate::support::harness::Scratch;
 use crate::support::process::Process;
 use crate::support::v3::connect;
 
@@ -134,8 +133,7 @@ async fn the_kubernetes_workload_resolves_conflicts_and_compacts_only_on_request
 
 #[tokio::test]
 async fn a_stall_counts_for_every_delayed_request_and_an_interrupt_cleans_up() {
-    let scratch = Scratch::new();
-    let server = Process::start(&scratch.join("data"), &[]);
+    let (_scratch, server) = Process::in_scratch(&[]);
     let ctl = Ctl::new(&[server.address]);
     let mut bench = ctl.spawn("--json bench put --clients=1 --rate=100 --duration=1m");
     let started = async { while ctl.ok("ls --recursive /").await.lines().count() < 4 {} };

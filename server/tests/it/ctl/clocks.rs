@@ -51,16 +51,15 @@ async fn change(ctl: &Ctl, command: &str) -> (i64, String) {
 /// Waits until the backup has stored `revision`. `Runner::catch_up` compares times, which the
 /// skewed clocks make unreliable.
 fn wait_until_stored(runner: &Runner, revision: i64) {
-    let is_stored = || (runner.metric("revision") >= revision as f64).then_some(());
-    runner.until("the revision is stored", is_stored);
+    let is_stored = || runner.metric("revision") >= revision as f64;
+    runner.eventually("the revision is stored", is_stored);
 }
 
 #[tokio::test]
 async fn a_boot_with_every_clock_a_month_ahead_expires_no_backup() {
     let mut cluster = start(1, 0).await;
     let ctl = Ctl::new(&cluster.addresses());
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     let (first, _) = change(&ctl, "put /a 1").await;
     let (second, _) = change(&ctl, "put /a 2").await;
     wait_until_stored(&runner, second);
@@ -80,8 +79,8 @@ async fn a_boot_with_every_clock_a_month_ahead_expires_no_backup() {
     ahead.arg(ctl_program());
     let runner = Runner::start_with(ahead, &cluster, "--to archive --full-interval=100ms");
     // A deletion is attempted after each full backup.
-    let has_run = || (runner.log().matches("stored a full backup").count() > 3).then_some(());
-    runner.until("several full backups", has_run);
+    let has_run = || runner.log().matches("stored a full backup").count() > 3;
+    runner.eventually("several full backups", has_run);
     assert!(!runner.log().contains("deleted"), "{}", runner.log());
     extract(&cluster, &first.to_string()).await;
     assert!(cluster.path("file").exists());
@@ -205,7 +204,7 @@ async fn a_leader_whose_clock_is_behind_is_reported_and_durations_follow_it() {
     // For the cluster, an hour passes in one step.
     set_clock(&cluster, 0, -3600);
     let (revision, _) = change(&ctl, "del /a").await;
-    let undo = ctl.spawn("undo / --dry-run --to 10m").exits(0).await;
+    let undo = ctl.exits("undo / --dry-run --to 10m", 0).await;
     let chosen = format!("is revision {}", revision - 1);
     assert!(undo.stderr.contains(&chosen), "{undo:?}");
     assert!(undo.stderr.contains("s behind this machine's"), "{undo:?}");

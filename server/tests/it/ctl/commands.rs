@@ -5,6 +5,7 @@ use tokio::process::Command;
 
 use super::{Ctl, Running, with_cluster, with_server};
 use crate::support::cluster::Cluster;
+use crate::support::ctl::output_of;
 use crate::support::exit;
 use crate::support::files::tls_fixture;
 use crate::support::harness::TestServer;
@@ -94,9 +95,8 @@ async fn a_unix_socket_is_an_endpoint() {
 #[tokio::test]
 async fn completion_scripts_know_the_flags() {
     for shell in ["bash", "zsh", "fish"] {
-        let mut completion =
-            Running::start(Command::new(ctl_program()).args(["completion", shell]));
-        assert!(completion.exits(0).await.stdout.contains("swap-with-index"));
+        let script = output_of(Command::new(ctl_program()).args(["completion", shell])).await;
+        assert!(script.contains("swap-with-index"));
     }
 }
 

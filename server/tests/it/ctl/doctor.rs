@@ -8,10 +8,10 @@ use tokio::process::Command;
 
 use super::{Ctl, Running, TIMEOUT, with_cluster};
 use crate::support::cluster::Cluster;
-use crate::support::exit;
 use crate::support::harness::Scratch;
 use crate::support::programs::ctl_program;
 use crate::support::tls_files::TlsFiles;
+use crate::support::{assert_contains, exit};
 
 /// Independent of the free space on the test machine.
 const DOCTOR: &str = "doctor --min-free-disk=0";
@@ -32,6 +32,10 @@ async fn wait_for_diagnosis(ctl: &Ctl, command: &str, code: i32, cause: &str, fi
         assert!(Instant::now() < deadline, "no {cause:?} in {finished:?}");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+}
+
+async fn wait_for_failure(ctl: &Ctl, cause: &str, fix: &str) {
+    wait_for_diagnosis(ctl, DOCTOR, exit::UNHEALTHY, cause, fix).await;
 }
 
 /// Makes each advertised peer port act like a firewall that passes TCP and drops UDP, and starts
@@ -56,36 +60,22 @@ async fn a_dead_member_is_named() {
     let status = ctl.json("status").await;
     assert_eq!(status["members"][0]["state"], "unreachable");
     let id = status["members"][0]["id"].as_str().expect("an ID");
-    wait_for_diagnosis(
+    wait_for_failure(
         &ctl,
-        DOCTOR,
-        exit::UNHEALTHY,
         "m0 is down",
         &format!("quoratectl member replace {id}"),
     )
     .await;
-    let report = ctl.spawn(DOCTOR).exits(exit::UNHEALTHY).await.stdout;
+    let report = ctl.exits(DOCTOR, exit::UNHEALTHY).await.stdout;
     assert!(report.starts_with("FAIL"), "{report}");
     cluster.kill(1);
-    wait_for_diagnosis(
-        &ctl,
-        DOCTOR,
-        exit::UNHEALTHY,
-        "there is no leader",
-        "majority",
-    )
-    .await;
+    wait_for_failure(&ctl, "there is no leader", "majority").await;
     let runbook = "docs/incidents.md#a-lost-majority";
-    wait_for_diagnosis(&ctl, DOCTOR, exit::UNHEALTHY, "m1 is down", runbook).await;
-    let report = ctl.spawn(DOCTOR).exits(exit::UNHEALTHY).await.stdout;
+    wait_for_failure(&ctl, "m1 is down", runbook).await;
+    let report = ctl.exits(DOCTOR, exit::UNHEALTHY).await.stdout;
     assert!(!report.contains("member replace"), "{report}");
-    assert!(
-        ctl.spawn("status")
-            .exits(exit::UNHEALTHY)
-            .await
-            .stdout
-            .contains("Leader: none. 0 of 3")
-    );
+    let status = ctl.exits("status", exit::UNHEALTHY).await;
+    assert_contains(&status.stdout, "Leader: none. 0 of 3");
 }
 
 #[tokio::test]
@@ -96,14 +86,7 @@ async fn blocked_udp_is_named() {
     cluster.stop(1).await;
     let _firewall = start_behind_firewall(&mut cluster);
     let fix = format!("allow UDP to http://{}", cluster.peer_address(1));
-    wait_for_diagnosis(
-        &ctl,
-        DOCTOR,
-        exit::UNHEALTHY,
-        "m0 cannot reach m1: UDP is blocked",
-        &fix,
-    )
-    .await;
+    wait_for_failure(&ctl, "m0 cannot reach m1: UDP is blocked", &fix).await;
 }
 
 #[tokio::test]
@@ -111,14 +94,7 @@ async fn blocked_udp_is_suspected_when_a_new_cluster_cannot_form() {
     let mut cluster = Cluster::new(2, &[]);
     let _firewall = start_behind_firewall(&mut cluster);
     let ctl = Ctl::new(&cluster.addresses());
-    wait_for_diagnosis(
-        &ctl,
-        DOCTOR,
-        exit::UNHEALTHY,
-        "cannot reach its peers",
-        "allow UDP",
-    )
-    .await;
+    wait_for_failure(&ctl, "cannot reach its peers", "allow UDP").await;
 }
 
 #[tokio::test]
@@ -174,24 +150,10 @@ async fn a_nearly_full_volume_is_named() {
 
 #[tokio::test]
 async fn a_nearly_exhausted_quota_is_named() {
-    let cluster = Cluster::start(1, &["--quota-backend-bytes=1048576"]).await;
-    cluster
-        .ask(
-            0,
-            "PUT",
-            "/v2/keys/large",
-            &format!("value={}", "x".repeat(1_000_000)),
-        )
-        .await;
-    let ctl = Ctl::new(&cluster.addresses());
-    wait_for_diagnosis(
-        &ctl,
-        DOCTOR,
-        exit::UNHEALTHY,
-        "of its 1.00 MiB quota",
-        "--quota-backend-bytes",
-    )
-    .await;
+    let (cluster, ctl) = with_cluster(1, &["--quota-backend-bytes=1048576"]).await;
+    let form = format!("value={}", "x".repeat(1_000_000));
+    cluster.put(0, "/v2/keys/large", &form).await;
+    wait_for_failure(&ctl, "of its 1.00 MiB quota", "--quota-backend-bytes").await;
 }
 
 #[tokio::test]
@@ -201,8 +163,7 @@ async fn guest_access_is_reported_to_root_only() {
         ctl.ok(command).await;
     }
     for command in ["doctor", "status", "-u app:secret status", "move-leader m0"] {
-        ctl.fails(command, exit::REQUEST_FAILED, "Insufficient credentials")
-            .await;
+        ctl.request_fails(command, "Insufficient credentials").await;
     }
     let doctor = format!("-u root:secret {DOCTOR}");
     wait_for_diagnosis(
@@ -241,7 +202,7 @@ async fn an_expiring_certificate_is_reported_over_mutual_tls() {
         "replace the file",
     )
     .await;
-    wait_for_diagnosis(&ctl, DOCTOR, exit::UNHEALTHY, "cannot reach", "--ca-file").await;
+    wait_for_failure(&ctl, "cannot reach", "--ca-file").await;
 
     // The member keeps its loaded certificate, which a restart would lose.
     files.replace("key", &files.authority.sign("m0", |_| {}).1);

@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
-use super::{Running, with_cluster, with_server};
+use super::{with_cluster, with_server};
 use crate::support::backup::Runner;
+use crate::support::ctl::output_of;
 use crate::support::harness::Scratch;
 use crate::support::programs::ctl_program;
 
@@ -57,7 +58,7 @@ async fn a_pattern_in_place_of_a_prefix_warns() {
         let stderr = ctl.spawn(line).finish().await.stderr;
         assert!(stderr.starts_with("Warning: \"/a/"), "{line}: {stderr}");
     }
-    let literal = ctl.spawn("--api v3 get /literal/*").exits(0).await;
+    let literal = ctl.exits("--api v3 get /literal/*", 0).await;
     assert_eq!(literal.stderr, "");
 }
 
@@ -77,7 +78,7 @@ async fn a_lone_etcdctl_names_its_api_only_on_a_terminal() {
         terminal
             .current_dir(scratch.join("."))
             .args(["-qec", line, "/dev/null"]);
-        let output = Running::start(&mut terminal).exits(0).await.stdout;
+        let output = output_of(&mut terminal).await;
         assert_eq!(output.contains("ETCDCTL_API=3"), has_note, "{output}");
         assert!(output.ends_with("1\r\n"), "{output}");
     }

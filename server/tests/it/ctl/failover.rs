@@ -23,8 +23,7 @@ async fn watch_prints_each_event_once_while_members_are_killed_in_turn() {
             writer.exits(0).await;
             printed.push((watch.line().await, watch.line().await));
         }
-        cluster.run(victim);
-        cluster.wait_until_serving(victim).await;
+        cluster.run_until_serving(victim).await;
     }
     let listing = ctl.json("ls --sort /queue").await;
     let stored = listing["node"]["nodes"]

@@ -7,12 +7,13 @@ use quorate::proto as pb;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::Ctl;
+use super::{Ctl, with_client};
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::exit;
 use crate::support::exposition::metric;
 use crate::support::harness::TestServer;
+use crate::support::session::get_as;
 use crate::support::v3::{b64, connect, put, put_leased, put_op, txn_request};
 
 /// The history of all keys: the key and the range end are a zero byte, in base64.
@@ -27,11 +28,8 @@ fn now_ms() -> i64 {
 
 /// Sends a GET to `/admin/` + `target`, and returns the status and the document.
 async fn admin_as(address: SocketAddr, target: &str, authorization: &str) -> (u16, Value) {
-    let (mut client, target) = (Client::connect(address).await, format!("/admin/{target}"));
-    let headers = [("Authorization", authorization)];
-    let response = client.ask_with("GET", &target, &headers, "").await;
-    let document = serde_json::from_str(&response.body).expect("JSON");
-    (response.status, document)
+    let response = get_as(address, &format!("/admin/{target}"), authorization).await;
+    (response.status, response.document())
 }
 
 async fn admin(address: SocketAddr, target: &str) -> (u16, Value) {
@@ -53,8 +51,7 @@ async fn pages(address: SocketAddr, target: &str) -> Vec<Vec<Value>> {
 
 #[tokio::test]
 async fn changes_of_both_apis_are_listed_with_their_times() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (server, ctl, client) = with_client(&[]).await;
     let start = now_ms();
     put(&client, "/app/a", "1").await;
     sleep(Duration::from_millis(5)).await;
@@ -141,8 +138,7 @@ async fn only_a_revision_that_exceeds_a_page_is_divided() {
 
 #[tokio::test]
 async fn only_root_reads_history_from_before_a_compaction() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (server, ctl, client) = with_client(&[]).await;
     for value in ["secret", "2", "3"] {
         put(&client, "/app/a", value).await;
     }
@@ -185,8 +181,7 @@ async fn only_root_reads_history_from_before_a_compaction() {
 
 #[tokio::test]
 async fn the_state_of_a_long_idle_period_keeps_its_time() {
-    let server = TestServer::start(&["--history-age=1s"]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (server, ctl, client) = with_client(&["--history-age=1s"]).await;
     put(&client, "/a", "old").await;
     sleep(Duration::from_millis(1200)).await;
     // An entry that changes no key closes the current slice, so that the next change drops it.
@@ -207,8 +202,7 @@ async fn the_state_of_a_long_idle_period_keeps_its_time() {
 
 #[tokio::test]
 async fn history_and_its_times_begin_at_a_purge() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (server, ctl, client) = with_client(&[]).await;
     put(&client, "/a", "secret").await;
     put(&client, "/a", "rotated").await;
     ctl.ok("purge --yes now").await;
@@ -262,7 +256,7 @@ async fn times_survive_an_outage_and_reach_a_member_that_takes_a_snapshot() {
     cluster.shut_down(1).await;
     let alone = Ctl::new(&cluster.addresses()[..1]);
     let history = "history / --no-sync --total-timeout 1s";
-    let finished = alone.spawn(history).exits(exit::REQUEST_FAILED).await;
+    let finished = alone.exits(history, exit::REQUEST_FAILED).await;
     assert_eq!(finished.stdout, "");
     cluster.kill(0);
     // Cluster time, the replicated clock, stands still during the outage.

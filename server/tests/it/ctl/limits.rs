@@ -15,7 +15,7 @@ use crate::support::cluster::Cluster;
 use crate::support::exposition::Exposition;
 use crate::support::v3::{
     assert_fails, b64, bytes, connect, delete, get, grant, op, post, put, put_op, put_request,
-    range_request, txn_request,
+    range_op, txn_request,
 };
 use crate::support::wait::eventually;
 
@@ -26,7 +26,7 @@ const NO_SPACE: &str = "mvcc: database space exceeded";
 fn assert_refused<T>(result: Result<T, Status>, message: &str, rule: &str) {
     let status = result.map(drop).expect_err(message);
     assert_eq!(status.metadata().get("quorate-rule").expect("a rule"), rule);
-    assert_fails::<()>(Err(status), Code::ResourceExhausted, message);
+    assert_fails::<()>(Err(status), (Code::ResourceExhausted, message));
 }
 
 /// Runs `success` if `key` exists.
@@ -70,9 +70,7 @@ async fn a_full_quota_refuses_every_write_that_adds_data_and_nothing_else() {
     assert_refused(client.put(put_request("/q/new", "")).await, NO_SPACE, rule);
 
     for (compared, is_refused) in [("/q/0", true), ("/missing", false)] {
-        let read = op(pb::request_op::Request::RequestRange(range_request(
-            "/q/0", "",
-        )));
+        let read = range_op("/q/0", "");
         for other in [read, put_op("/q/1", "other")] {
             let inner = if_exists(compared, put_op("/q/new", ""), other);
             let nested = op(pb::request_op::Request::RequestTxn(inner.clone()));

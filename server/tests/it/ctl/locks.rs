@@ -5,7 +5,7 @@ use rustix::process::Signal;
 
 use super::{Ctl, with_cluster};
 use crate::support::cluster::Cluster;
-use crate::support::{assert_contains, exit};
+use crate::support::exit;
 
 /// A script that prints its lock key, and then runs until it is stopped.
 const HOLD: &str = "sleep 100 & echo $QUORATE_LOCK_KEY; wait";
@@ -47,16 +47,14 @@ async fn a_lock_survives_members_killed_in_turn_but_not_a_lost_quorum() {
     for victim in 0..3 {
         cluster.kill(victim);
         next_renewal(&cluster, &ctl, &key).await;
-        cluster.run(victim);
-        cluster.wait_until_serving(victim).await;
+        cluster.run_until_serving(victim).await;
     }
     assert!(holder.child.try_wait().expect("a child").is_none());
     cluster.kill(0);
     cluster.kill(1);
-    assert_contains(
-        &holder.exits(exit::LOCK_LOST).await.stderr,
-        "did not confirm a renewal",
-    );
+    holder
+        .fails(exit::LOCK_LOST, "did not confirm a renewal")
+        .await;
 }
 
 #[tokio::test]

@@ -33,13 +33,9 @@ async fn a_wiped_member_is_replaced_and_can_lead() {
 
     let added = ctl.json("member replace m2").await;
     let peers = added["initialCluster"].as_str().expect("a list");
-    cluster.run_with(
-        2,
-        &[
-            &format!("--initial-cluster={peers}"),
-            "--initial-cluster-state=existing",
-        ],
-    );
+    cluster.set_flags(2, vec![format!("--initial-cluster={peers}")]);
+    cluster.set_joining(2);
+    cluster.run(2);
     wait_for_voters(&cluster, &ctl, 3).await;
     ctl.ok("move-leader m2").await;
     assert_eq!(ctl.json("status").await["leader"], added["added"]["id"]);
@@ -54,28 +50,17 @@ async fn a_wiped_member_is_replaced_and_can_lead() {
 #[tokio::test]
 async fn a_learner_is_added_promoted_and_removed() {
     let mut cluster = Cluster::new(2, &["--election-timeout=1500"]);
-    cluster.set_flags(
-        0,
-        vec![format!(
-            "--initial-cluster=m0=http://{}",
-            cluster.peer_address(0)
-        )],
-    );
-    cluster.set_flags(1, vec!["--initial-cluster-state=existing".into()]);
-    cluster.run(0);
+    let alone = format!("--initial-cluster=m0={}", cluster.peer_url(0));
+    cluster.set_joining(1);
+    cluster.run_with(0, &[&alone]);
     cluster.wait_until_serving(0).await;
     let ctl = Ctl::new(&cluster.addresses());
-    let added = ctl
-        .json(&format!(
-            "member add --learner m1 http://{}",
-            cluster.peer_address(1)
-        ))
-        .await;
+    let add = format!("member add --learner m1 {}", cluster.peer_url(1));
+    let added = ctl.json(&add).await;
     let id = added["added"]["id"].as_str().expect("an ID");
     ctl.rejects(&format!("member promote {id}"), "learner")
         .await;
-    cluster.run(1);
-    cluster.wait_until_serving(1).await;
+    cluster.run_until_serving(1).await;
     let is_named = async || ctl.ok("member list").await.contains("m1");
     cluster.eventually("the learner has a name", is_named).await;
     let promote = async || {
@@ -89,7 +74,7 @@ async fn a_learner_is_added_promoted_and_removed() {
     cluster.eventually("the promotion", promote).await;
     wait_for_voters(&cluster, &ctl, 2).await;
     assert_eq!(ctl.json("member remove m1").await["removed"], id);
-    assert_eq!(cluster.wait_for_exit(1).await, Some(0));
+    cluster.expect_exit(1, 0).await;
 }
 
 #[tokio::test]
@@ -97,15 +82,13 @@ async fn adding_a_name_that_is_in_use_warns() {
     let (mut cluster, ctl) = with_cluster(1, &[]).await;
     let new = cluster.allocate();
     let add = format!("member add m0 {}", cluster.peer_url(new));
-    let added = ctl.spawn(&add).exits(0).await;
-    assert!(added.stderr.contains("already has this name"), "{added:?}");
+    ctl.warns(&add, "already has this name").await;
 }
 
 #[tokio::test]
 async fn operator_commands_work_without_v2() {
     let mut cluster = Cluster::new(1, &["--election-timeout=1500", "--enable-v2=false"]);
-    cluster.run(0);
-    cluster.wait_until_serving(0).await;
+    cluster.run_until_serving(0).await;
     assert_eq!(cluster.get(0, "/v2/members").await.status, 404);
     let ctl = Ctl::new(&cluster.addresses());
     let new = cluster.allocate();
@@ -129,7 +112,7 @@ async fn operator_commands_work_without_v2() {
     ))
     .await;
     ctl.ok(&format!("--no-sync member remove {id}")).await;
-    assert_eq!(cluster.wait_for_exit(new).await, Some(0));
+    cluster.expect_exit(new, 0).await;
 }
 
 #[tokio::test]

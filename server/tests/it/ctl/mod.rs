@@ -20,4 +20,6 @@ mod usage;
 mod v3_outages;
 mod v3_subtrees;
 
-use crate::support::ctl::{Ctl, Finished, Running, TIMEOUT, with_cluster, with_server};
+use crate::support::ctl::{
+    Ctl, Finished, Running, TIMEOUT, with_client, with_cluster, with_server,
+};

@@ -4,7 +4,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -27,12 +27,8 @@ fn has_backup_mark(cluster: &Cluster) -> bool {
 
 /// Starts a v2 command that connects, and then prompts for the new user's password.
 async fn begin_user_add(ctl: &Ctl) -> Running {
-    let mut command = ctl.command("--api v2 user add app");
-    command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let child = command.stderr(Stdio::piped()).kill_on_drop(true).spawn();
-    let mut child = child.expect("the program starts");
-    let stdout = BufReader::new(child.stdout.take().expect("piped"));
-    let mut running = Running { child, stdout };
+    let mut running =
+        Running::with_stdin(&mut ctl.command("--api v2 user add app"), Stdio::piped());
     running.line().await;
     running
 }
@@ -76,7 +72,7 @@ async fn endpoints_of_two_clusters_stop_every_change_but_no_read() {
         ("v3", v3, exit::v3::BAD_ARGUMENTS),
     ] {
         for line in shared.iter().chain(&lines) {
-            let finished = ctl.spawn(&format!("--api {api} {line}")).exits(code).await;
+            let finished = ctl.exits(&format!("--api {api} {line}"), code).await;
             for (id, cluster) in ids.iter().zip(&clusters) {
                 let name = format!("{id} at http://{}", cluster.addresses()[0]);
                 assert_contains(&finished.stderr, &name);
@@ -150,10 +146,7 @@ async fn neither_a_failover_nor_a_new_connection_reaches_another_cluster() {
     other.run(0);
     other.leader().await;
     respond(&mut failing_over, "secret\n").await;
-    assert_contains(
-        &failing_over.exits(exit::FAILURE).await.stderr,
-        "two clusters",
-    );
+    failing_over.fails(exit::FAILURE, "two clusters").await;
 
     own.run_with(0, &["--initial-cluster-token=new"]);
     own.leader().await;

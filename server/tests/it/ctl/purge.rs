@@ -7,9 +7,9 @@ use std::path::Path;
 use std::process::Stdio;
 
 use serde_json::Value;
-use tokio::io::AsyncWriteExt as _;
 
-use super::{Ctl, with_cluster};
+use super::undo::respond;
+use super::{Ctl, Running, with_cluster};
 use crate::support::client::{Client, Response};
 use crate::support::cluster::Cluster;
 use crate::support::exit;
@@ -62,16 +62,11 @@ async fn set(cluster: &Cluster, member: usize, key: &str, value: &str) -> u64 {
     cluster.until("a write succeeds", write).await
 }
 
-/// Writes this much filler, to push earlier writes into checkpoints and history files.
-async fn fill(cluster: &Cluster, member: usize, kibibytes: usize) {
-    for number in 0..kibibytes / 16 {
-        set(
-            cluster,
-            member,
-            &format!("filler/{number}"),
-            &"x".repeat(16 << 10),
-        )
-        .await;
+/// Writes 256 KiB, to push earlier writes into checkpoints and history files.
+async fn fill(cluster: &Cluster, member: usize) {
+    let value = "x".repeat(16 << 10);
+    for number in 0..16 {
+        set(cluster, member, &format!("filler/{number}"), &value).await;
     }
 }
 
@@ -82,11 +77,15 @@ fn lacks_leader(response: &Response) -> bool {
     response.status == 503 && causes.iter().any(|text| response.body.contains(text))
 }
 
+async fn post_purge(cluster: &Cluster, member: usize, body: &str) -> Response {
+    cluster.ask(member, "POST", "/admin/purge", body).await
+}
+
 /// Purges through the current revision. As the manual advises, it repeats the request if the member
 /// found no leader in time.
 pub(crate) async fn purge_now(cluster: &Cluster, member: usize) -> Response {
     let purge = || async {
-        let response = cluster.ask(member, "POST", "/admin/purge", NOW).await;
+        let response = post_purge(cluster, member, NOW).await;
         (!lacks_leader(&response)).then_some(response)
     };
     cluster.until("the purge is decided", purge).await
@@ -111,7 +110,7 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     set(&cluster, follower, &format!("directory/{SECRET}"), SECRET).await;
     // A large value is in a value file.
     set(&cluster, leader, "directory/large", &SECRET.repeat(200)).await;
-    fill(&cluster, leader, 256).await;
+    fill(&cluster, leader).await;
     let mut client = cluster.client(follower).await;
     let (path, id) = ("/v2/keys/password", [("Idempotency-Key", "rotate")]);
     let rotated = client.ask_with("PUT", path, &id, "value=new").await;
@@ -183,8 +182,7 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
     cluster.wait_for_agreement().await;
 
     // A restart neither repeats the purge nor brings anything back.
-    cluster.kill(follower);
-    cluster.run(follower);
+    cluster.kill_and_run(follower);
     cluster.wait_for_agreement().await;
     ctl.ok("purge --status").await;
     assert_eq!(
@@ -201,7 +199,7 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
     let (ctl, leader) = (Ctl::new(&cluster.addresses()), cluster.leader().await);
     let (down, crashing) = ((leader + 1) % 3, (leader + 2) % 3);
     set(&cluster, leader, "password", SECRET).await;
-    fill(&cluster, leader, 256).await;
+    fill(&cluster, leader).await;
     cluster.wait_for_agreement().await;
     cluster.kill(down);
     set(&cluster, leader, "password", "new").await;
@@ -212,8 +210,7 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
 
     let response = purge_now(&cluster, crashing).await;
     assert_eq!(response.status, 200, "{response:?}");
-    cluster.kill(crashing);
-    cluster.run(crashing);
+    cluster.kill_and_run(crashing);
     let is_done = || async {
         let status = ctl.json("purge --status").await;
         let members = status["members"].as_array()?.iter();
@@ -227,8 +224,7 @@ async fn members_that_are_down_or_crash_are_named_and_finish_by_themselves() {
     ctl.fails("purge --status", exit::UNHEALTHY, &named).await;
     let running = Ctl::new(&[cluster.addresses()[leader]]);
     let finished = running
-        .spawn("purge now --yes --wait=1s")
-        .exits(exit::UNHEALTHY)
+        .exits("purge now --yes --wait=1s", exit::UNHEALTHY)
         .await;
     assert!(
         finished.stdout.contains("unreachable") && finished.stderr.contains(&format!("m{down}"))
@@ -249,7 +245,7 @@ async fn a_purge_fails_while_a_stalled_member_breaks_the_quorum_and_can_be_repea
     cluster.wait_for_agreement().await;
     cluster.kill(2);
     cluster.pause(1).await;
-    let response = cluster.ask(0, "POST", "/admin/purge", NOW).await;
+    let response = post_purge(&cluster, 0, NOW).await;
     assert!(lacks_leader(&response), "{response:?}");
 
     cluster.resume(1);
@@ -273,9 +269,7 @@ async fn a_purge_needs_a_quorum_and_format_4_on_all_members() {
 
     cluster.kill(1);
     cluster.kill(2);
-    let response = cluster
-        .ask(0, "POST", "/admin/purge", r#"{"revision":1}"#)
-        .await;
+    let response = post_purge(&cluster, 0, r#"{"revision":1}"#).await;
     assert_eq!(response.status, 503, "{response:?}");
 }
 
@@ -291,40 +285,26 @@ async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
         .await;
     ctl.rejects("purge now", "--yes skips the question").await;
     for body in ["", "[]", r#"{"revision":-1}"#, r#"{"revision":"soon"}"#] {
-        assert_eq!(
-            cluster.ask(0, "POST", "/admin/purge", body).await.status,
-            400,
-            "{body}"
-        );
+        assert_eq!(post_purge(&cluster, 0, body).await.status, 400, "{body}");
     }
     let beyond_the_preview = r#"{"revision":3,"through":2}"#;
-    let response = cluster.ask(0, "POST", "/admin/purge", beyond_the_preview);
+    let response = post_purge(&cluster, 0, beyond_the_preview);
     assert_eq!(response.await.status, 409);
     ctl.ok("user add root:secret").await;
     ctl.ok("user add app:secret").await;
     ctl.ok("auth enable").await;
     ctl.request_fails("--username app:secret purge now --yes", "")
         .await;
-    let anonymous = cluster
-        .ask(0, "POST", "/admin/purge", r#"{"revision":3}"#)
-        .await;
+    let anonymous = post_purge(&cluster, 0, r#"{"revision":3}"#).await;
     assert_eq!(anonymous.status, 401);
 
     // The answer to the prompt, the exit code, and the cluster format afterwards.
     for (response, code, format) in [("n", exit::FAILURE, 3), ("y", 0, 4)] {
         assert!(!locations_of_secret(&cluster, 0).is_empty());
         let mut command = ctl.command("--username root:secret purge 3");
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped());
-        let mut child = command.kill_on_drop(true).spawn().unwrap();
-        let mut stdin = child.stdin.take().unwrap();
-        stdin.write_all(response.as_bytes()).await.unwrap();
-        drop(stdin);
-        let output = child.wait_with_output().await.unwrap();
-        assert_eq!(output.status.code(), Some(code), "{output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains("activates cluster format 4"));
+        let mut purge = Running::with_stdin(&mut command, Stdio::piped());
+        respond(&mut purge, response).await;
+        purge.fails(code, "activates cluster format 4").await;
         let status = ctl.json("--username root:secret status").await;
         assert_eq!(status["members"][0]["status"]["format"], format);
     }

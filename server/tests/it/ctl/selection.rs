@@ -10,11 +10,12 @@ use tokio::process::Command;
 
 use super::{Ctl, Running, with_cluster, with_server};
 use crate::support::cluster::Cluster;
-use crate::support::exit;
+use crate::support::ctl::output_of;
 use crate::support::files::tls_fixture;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::programs::ctl_program;
 use crate::support::v3::connect;
+use crate::support::{assert_contains, exit};
 
 #[tokio::test]
 async fn the_flags_that_etcdctl_gained_after_3_5_work() {
@@ -31,8 +32,7 @@ async fn the_flags_that_etcdctl_gained_after_3_5_work() {
         let keys = ctl.ok(&format!("get --prefix k/ {filter}")).await;
         assert_eq!(keys, format!("{key}\n1\n"), "{filter}");
     }
-    let members = ctl.ok("member list --consistency s").await;
-    assert!(members.contains(", started, "), "{members}");
+    assert_contains(&ctl.ok("member list --consistency s").await, ", started, ");
 
     let mirror = format!(
         "make-mirror --prefix k/ --dest-prefix to/ --rev 4 {}",
@@ -175,13 +175,9 @@ async fn shared_commands_use_v3_if_v2_is_off() {
 
     // The password is read once, although both clients need it.
     let script = format!("echo secret | \"$0\" --endpoints {} -u root get a", ctl.0);
-    let mut piped =
-        Running::start(
-            Command::new("sh")
-                .env_clear()
-                .args(["-c", &script, ctl_program()]),
-        );
-    assert_eq!(piped.exits(0).await.stdout, "Password: \na\n1\n");
+    let mut shell = Command::new("sh");
+    shell.env_clear().args(["-c", &script, ctl_program()]);
+    assert_eq!(output_of(&mut shell).await, "Password: \na\n1\n");
 }
 
 #[tokio::test]
@@ -212,9 +208,7 @@ async fn v2_commands_do_not_change_bytes_silently() {
     let start = ctl.set("/start").await;
     for pair in [[&b"/value"[..], b"a\xff\xe2\x80b"], [b"/dir/\xfe", b"text"]] {
         let mut put = ctl.command("put");
-        Running::start(put.args(pair.map(OsStr::from_bytes)))
-            .exits(0)
-            .await;
+        output_of(put.args(pair.map(OsStr::from_bytes))).await;
     }
     let output = ctl.command("get /value").output().await.expect("it runs");
     assert_eq!(output.stdout, b"a\xff\xe2\x80b\n");
@@ -229,7 +223,7 @@ async fn v2_commands_do_not_change_bytes_silently() {
     }
     ctl.ok("set /real \u{fffd}").await;
     for exact in ["-o json get /real", "ls"] {
-        assert_eq!(ctl.spawn(exact).exits(0).await.stderr, "");
+        assert_eq!(ctl.exits(exact, 0).await.stderr, "");
     }
 }
 
@@ -261,18 +255,14 @@ async fn help_and_completion_cover_both_apis() {
             ["grant-permission", "--print-value-only"],
         ),
     ] {
-        let mut help = Running::start(
-            Command::new(ctl_program())
-                .env_clear()
-                .args(arguments.split(' ')),
-        );
-        let text = help.exits(0).await.stdout;
+        let mut command = Command::new(ctl_program());
+        let text = output_of(command.env_clear().args(arguments.split(' '))).await;
         assert!(expected.iter().all(|it| text.contains(it)), "{text}");
     }
     for arguments in [&["--help"][..], &["help"], &[]] {
         let mut command = Command::new(ctl_program());
         command.env_clear().env("ETCDCTL_API", "3").args(arguments);
-        let text = Running::start(&mut command).exits(0).await.stdout;
+        let text = output_of(&mut command).await;
         for name in ["put", "status", "doctor", "undo", "backup"] {
             assert!(text.contains(&format!("\n  {name} ")), "{name}: {text}");
         }
@@ -358,7 +348,7 @@ async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
         for line in before.iter().chain(&["user add root:pw", &enable]) {
             let mut command = ctl.command(line);
             command.arg0(program).current_dir(cluster.path(""));
-            Running::start(&mut command).exits(0).await;
+            output_of(&mut command).await;
         }
         let response = cluster.get(0, "/v2/keys/v2").await;
         let case = format!("{program} {before:?} {enable}");

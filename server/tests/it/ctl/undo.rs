@@ -9,14 +9,15 @@ use bytes::Bytes;
 use quorate::backup::archive::{now_ms, time_text};
 use quorate::client::GrpcClient;
 use serde_json::json;
-use tokio::io::{AsyncWriteExt as _, BufReader};
+use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use super::{Ctl, Finished, Running, with_cluster, with_server};
+use super::{Ctl, Finished, Running, with_client, with_cluster, with_server};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
-use crate::support::harness::{Scratch, TestServer};
+use crate::support::ctl::output_of;
+use crate::support::harness::Scratch;
 use crate::support::v3::{
     connect, delete, get, grant, put, put_leased, put_op, range_request, txn_request,
 };
@@ -39,12 +40,7 @@ async fn value(client: &GrpcClient, key: &str) -> Option<Bytes> {
 
 /// Starts an undo, and waits until it has shown its plan.
 pub(super) async fn preview(ctl: &Ctl, arguments: &str) -> Running {
-    let mut command = ctl.command(arguments);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let child = command.stderr(Stdio::piped()).kill_on_drop(true).spawn();
-    let mut child = child.expect("the program starts");
-    let stdout = BufReader::new(child.stdout.take().expect("piped"));
-    let mut running = Running { child, stdout };
+    let mut running = Running::with_stdin(&mut ctl.command(arguments), Stdio::piped());
     while !running.line().await.ends_with("to delete.") {}
     running
 }
@@ -75,8 +71,7 @@ async fn an_undo_never_moves_to_another_cluster() {
     other.run(0);
     other.leader().await;
     respond(&mut running, "y\n").await;
-    let finished = running.exits(exit::REQUEST_FAILED).await;
-    assert!(finished.stderr.contains("two clusters"), "{finished:?}");
+    running.fails(exit::REQUEST_FAILED, "two clusters").await;
     assert_eq!(get(&connect(other.addresses()[0]), "/app/a").await, None);
 }
 
@@ -86,11 +81,10 @@ async fn the_error_for_a_time_before_the_cluster_has_a_command_that_works() {
     let client = connect(cluster.addresses()[0]);
     // Returns the output of the suggested command.
     let follow = async |line: String| {
-        let failed = ctl.spawn(&line).exits(exit::REQUEST_FAILED).await;
+        let failed = ctl.exits(&line, exit::REQUEST_FAILED).await;
         let advice = failed.stderr.lines().next_back().expect("advice");
         assert!(advice.is_ascii() && !advice.contains("secret"), "{advice}");
-        let mut shell = Running::start(Command::new("bash").args(["-c", advice]));
-        shell.exits(0).await.stdout
+        output_of(Command::new("bash").args(["-c", advice])).await
     };
     for (prefix, user) in [
         ("/a'$(b)*", "-uapp:secret"),
@@ -110,8 +104,7 @@ async fn the_error_for_a_time_before_the_cluster_has_a_command_that_works() {
 
 #[tokio::test]
 async fn a_prefix_returns_to_a_compacted_revision_or_time_without_v2() {
-    let server = TestServer::start(&["--enable-v2=false"]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (_server, ctl, client) = with_client(&["--enable-v2=false"]).await;
     grant(&client, 7, 600).await;
     put_leased(&client, b"app/\xff", b"\0\xfe", 0).await;
     put_leased(&client, b"app/leased", b"", 7).await;
@@ -162,8 +155,7 @@ async fn a_prefix_returns_to_a_compacted_revision_or_time_without_v2() {
 
 #[tokio::test]
 async fn keys_that_change_meanwhile_are_reported_and_kept() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (_server, ctl, client) = with_client(&[]).await;
     for key in ["/a", "/b", "/c"] {
         put(&client, key, "old").await;
     }
@@ -179,8 +171,7 @@ async fn keys_that_change_meanwhile_are_reported_and_kept() {
     let repeat = format!("--to 4 --until {until}");
     assert!(finished.stderr.contains(&repeat), "{finished:?}");
     let repeated = ctl
-        .spawn(&format!("undo / -y {repeat}"))
-        .exits(exit::INCOMPLETE)
+        .exits(&format!("undo / -y {repeat}"), exit::INCOMPLETE)
         .await;
     for key in ["/a", "/b", "/d"] {
         assert_shows(&finished, &format!("conflict  {key} "));
@@ -192,8 +183,7 @@ async fn keys_that_change_meanwhile_are_reported_and_kept() {
 
 #[tokio::test]
 async fn expired_keys_are_made_permanent_only_on_request() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (_server, ctl, client) = with_client(&[]).await;
     grant(&client, 7, 600).await;
     grant(&client, 8, 600).await;
     put_leased(&client, b"/d/revoked", b"1", 7).await;
@@ -208,7 +198,7 @@ async fn expired_keys_are_made_permanent_only_on_request() {
     ctl.ok("lease revoke 7").await;
     ctl.ok("rm --recursive /d").await;
 
-    let plan = ctl.spawn("undo /d/ --to 7 --dry-run").exits(0).await;
+    let plan = ctl.exits("undo /d/ --to 7 --dry-run", 0).await;
     assert_shows(&plan, "/d/revoked  [its lease 0000000000000007 has ended]");
     assert_shows(&plan, "expired   /d/short  [its TTL has ended]");
     let mut undo = preview(&ctl, "undo /d/ --to 7").await;
@@ -234,8 +224,7 @@ async fn expired_keys_are_made_permanent_only_on_request() {
 
 #[tokio::test]
 async fn a_value_whose_ttl_ends_during_the_prompt_does_not_replace_a_live_key() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (_server, ctl, client) = with_client(&[]).await;
     ctl.ok("set /key old --ttl 2").await;
     ctl.ok("set /key new").await;
     ctl.ok("set /other new").await;
@@ -251,8 +240,7 @@ async fn keys_end_with_their_directories_from_history_and_from_a_backup() {
     let scratch = Scratch::new();
     let file = scratch.join("saved").display().to_string();
     for is_backup in [false, true] {
-        let server = TestServer::start(&[]).await;
-        let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+        let (_server, ctl, client) = with_client(&[]).await;
         for key in ["/long/sub/a", "/plain/sub/a"] {
             put(&client, key, "v").await;
         }
@@ -290,8 +278,7 @@ async fn keys_end_with_their_directories_from_history_and_from_a_backup() {
 
 #[tokio::test]
 async fn a_mistaken_ttl_is_removed_from_a_key_and_reported_for_a_directory() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (server, ctl, client) = with_client(&[]).await;
     for key in ["/keys/kept", "/keys/lost", "/directory/a"] {
         put(&client, key, "v").await;
     }
@@ -323,8 +310,7 @@ async fn a_mistaken_ttl_is_removed_from_a_key_and_reported_for_a_directory() {
 
 #[tokio::test]
 async fn a_directory_that_hides_a_restored_key_is_reported() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (_server, ctl, client) = with_client(&[]).await;
     let to = put(&client, "/a", "v").await;
     ctl.ok("rm /a").await;
     ctl.ok("set /a/b w").await;
@@ -338,8 +324,7 @@ async fn a_directory_that_hides_a_restored_key_is_reported() {
 
 #[tokio::test]
 async fn lock_keys_are_restored_only_on_request() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (_server, ctl, client) = with_client(&[]).await;
     for id in [26, 27] {
         grant(&client, id, 600).await;
     }
@@ -353,7 +338,7 @@ async fn lock_keys_are_restored_only_on_request() {
     .await;
     put_leased(&client, b"/lock/1b", b"", 27).await;
     let before = contents(&client).await;
-    let undo = ctl.spawn("undo / --to 3 -y").exits(0).await;
+    let undo = ctl.exits("undo / --to 3 -y", 0).await;
     assert_eq!(contents(&client).await, before);
     assert_shows(&undo, "lock      /lock/1a ");
     assert_shows(&undo, "Skipping 3 keys of locks");
@@ -365,8 +350,7 @@ async fn lock_keys_are_restored_only_on_request() {
 
 #[tokio::test]
 async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_undo() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (_server, ctl, client) = with_client(&[]).await;
     let object = r#"{"apiVersion":"v1","metadata":{}}"#;
     let being_deleted = r#"{"apiVersion":"v1","metadata":{"deletionTimestamp":"now"}}"#;
     let keys = ["deleted", "replaced", "marked", "updated"].map(|it| format!("/k8s/carts/{it}"));
@@ -408,8 +392,7 @@ async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_
 
 #[tokio::test]
 async fn a_restored_claim_fails_the_undo_if_its_volume_is_lost() {
-    let server = TestServer::start(&[]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (_server, ctl, client) = with_client(&[]).await;
     // Each volume's reclaim policy and later phase, and whether its data is lost.
     let cases = [
         ("bound", "Delete", Some("Bound"), false),
@@ -478,7 +461,7 @@ async fn a_restricted_user_restores_what_it_may_write() {
         .await;
     let undo = "-u alice:pw undo /app/ --to 3 -y";
     assert_shows(
-        &ctl.spawn(undo).exits(exit::INCOMPLETE).await,
+        &ctl.exits(undo, exit::INCOMPLETE).await,
         "refused   /app/theirs ",
     );
     let keys = ctl.ok("-u alice:pw get --prefix /app/").await;
@@ -491,8 +474,7 @@ async fn a_restricted_user_restores_what_it_may_write() {
 async fn a_backup_or_an_etcd_snapshot_stands_in_for_lost_history() {
     let scratch = Scratch::new();
     let file = scratch.join("saved").display().to_string();
-    let server = TestServer::start(&["--history-events=1"]).await;
-    let (ctl, client) = (Ctl::new(&[server.address]), connect(server.address));
+    let (_server, ctl, client) = with_client(&["--history-events=1"]).await;
     grant(&client, 7, 600).await;
     put_leased(&client, b"/app/\xff", b"\0", 7).await;
     ctl.ok("set /app/a 1").await;
@@ -526,8 +508,7 @@ async fn a_continuous_backup_restores_a_revision_or_a_time() {
     let cluster = Cluster::start(1, &["--history-events=1"]).await;
     let address = cluster.addresses()[0];
     let (ctl, client) = (Ctl::new(&[address]), connect(address));
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     let first = put(&client, "/app/a", "1").await;
     put(&client, "/app/a", "2").await;
     runner.catch_up();

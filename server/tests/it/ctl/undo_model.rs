@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use quorate::client::GrpcClient;
-use quorate::proto as pb;
 use tokio::time::sleep;
 
 use super::Ctl;
 use super::undo::{contents, preview, respond};
 use crate::support::exit;
 use crate::support::harness::TestServer;
-use crate::support::v3::{bytes, connect, get, grant, put, put_request};
+use crate::support::v3::{connect, delete, get, grant, put, put_leased, revoke};
 use crate::support::wait::eventually;
 
 /// `/app/short` gets a TTL that expires during the test, and `/app/long` one that does not.
@@ -180,8 +179,7 @@ impl World {
             2 | 3 if is_live => self.write(&lock, "", Expiry::Lease(id)).await,
             4 if is_mistake && is_live => {
                 self.leases.remove(&id);
-                let revoked = self.client.lease_revoke(pb::LeaseRevokeRequest { id });
-                revoked.await.expect("a revocation");
+                revoke(&self.client, id).await;
                 self.keys
                     .retain(|_, (_, expiry)| *expiry != Expiry::Lease(id));
             }
@@ -217,22 +215,14 @@ impl World {
                     .await
             }
             Expiry::Lease(lease) => {
-                let request = pb::PutRequest {
-                    lease,
-                    ..put_request(key, value)
-                };
-                self.client.put(request).await.expect("a put");
+                put_leased(&self.client, key.as_bytes(), value.as_bytes(), lease).await;
             }
         }
         self.keys.insert(key.to_owned(), (value.to_owned(), expiry));
     }
 
     async fn delete(&mut self, key: &str) {
-        let request = pb::DeleteRangeRequest {
-            key: bytes(key),
-            ..Default::default()
-        };
-        self.client.delete_range(request).await.expect("a delete");
+        delete(&self.client, key, "").await;
         self.keys.remove(key);
     }
 

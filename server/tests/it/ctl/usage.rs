@@ -17,15 +17,17 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::{Ctl, Running, TIMEOUT, with_cluster};
+use super::{Ctl, TIMEOUT, with_cluster};
+use crate::support::assert_contains;
 use crate::support::cluster::Cluster;
+use crate::support::ctl::output_of;
 use crate::support::harness::TestServer;
 use crate::support::programs::ctl_program;
+use crate::support::session::basic;
 use crate::support::v3::{
     Watches, compact, connect, enable_auth, op, post, put, put_op, put_request, range_request,
     txn_request, watch_request,
 };
-use crate::support::{assert_contains, exit};
 
 /// A key that, if printed raw, would clear the screen, start a line and reverse the text.
 const HOSTILE: &str = "/\x1b[2J\n\u{202e}<b>/key";
@@ -105,11 +107,8 @@ async fn du_equals_a_full_listing() {
 
 #[tokio::test]
 async fn du_counts_the_history_and_a_backup_file() {
-    let cluster = Cluster::start(1, &[]).await;
-    let (ctl, client) = (
-        Ctl::new(&cluster.addresses()),
-        connect(cluster.addresses()[0]),
-    );
+    let (cluster, ctl) = with_cluster(1, &[]).await;
+    let client = connect(cluster.addresses()[0]);
     for _ in 0..10 {
         put(&client, "/busy/key", "1").await;
     }
@@ -220,7 +219,7 @@ async fn top_and_the_charts_add_up_all_members() {
     v2_watch
         .open("/v2/keys/app/a/b?wait=true&stream=true")
         .await;
-    let set = || async { cluster.ask(2, "PUT", "/v2/keys/app/a/b", "value=v").await };
+    let set = || async { cluster.put(2, "/v2/keys/app/a/b", "value=v").await };
     cluster
         .until("a write", || async { set().await.is_done().then_some(()) })
         .await;
@@ -237,7 +236,7 @@ async fn top_and_the_charts_add_up_all_members() {
     }
     assert!(top["clients"][0]["memoryBytes"].as_u64() > Some(0), "{top}");
     let is_charted = async || {
-        let traffic = cluster.ask(0, "GET", "/admin/traffic", "").await.document();
+        let traffic = cluster.get(0, "/admin/traffic").await.document();
         let mut points = traffic["points"].as_array().expect("points").iter();
         let has_write = points.any(|point| point["v2"].as_f64() > Some(0.0));
         has_write && traffic["missing"] == json!([])
@@ -265,14 +264,11 @@ async fn a_user_sees_only_its_own_clients_and_readable_keys() {
     ] {
         ctl.ok(&format!("--api v3 {command}")).await;
     }
-    let mut impostor = cluster.client(0).await;
-    let claim = format!("Basic {}", STANDARD.encode("victim:wrong"));
-    impostor
-        .ask_with("GET", "/version", &[("Authorization", &claim)], "")
-        .await;
+    let (mut impostor, claim) = (cluster.client(0).await, basic("victim:wrong"));
+    let headers = [("Authorization", &*claim)];
+    impostor.ask_with("GET", "/version", &headers, "").await;
     for command in ["du", "top"] {
-        ctl.fails(command, exit::REQUEST_FAILED, "Insufficient credentials")
-            .await;
+        ctl.request_fails(command, "Insufficient credentials").await;
     }
     let space = ctl.json("-u app:secret du").await;
     for part in ["keys", "history"] {
@@ -373,10 +369,8 @@ async fn top_counts_each_member_once_through_one_url() {
     let text = Ctl::new(&addresses)
         .ok("top --last 10m --total-timeout=5s")
         .await;
-    assert!(
-        text.contains("m0 is not counted: ") && text.contains("(heavy/1)"),
-        "{text}"
-    );
+    assert_contains(&text, "m0 is not counted: ");
+    assert_contains(&text, "(heavy/1)");
 }
 
 #[tokio::test]
@@ -484,9 +478,7 @@ impl Terminal {
 async fn top_follows_keys_and_resizes_and_restores_the_terminal() {
     let (mut cluster, ctl) = with_cluster(1, &[]).await;
     let shell = async |line: String| {
-        Running::start(Command::new("sh").args(["-c", &line]))
-            .exits(0)
-            .await;
+        output_of(Command::new("sh").args(["-c", &line])).await;
     };
     put(&connect(cluster.addresses()[0]), HOSTILE, "value").await;
     let mut top = Terminal::start(&ctl).await;

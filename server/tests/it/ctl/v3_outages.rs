@@ -20,8 +20,7 @@ async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
     ctl.ok("put a 2").await;
     assert_eq!(ctl.json("--api v3 get a").await["kvs"][0]["version"], 2);
     let health = ctl
-        .spawn("endpoint health --command-timeout 3s")
-        .exits(exit::FAILURE)
+        .exits("endpoint health --command-timeout 3s", exit::FAILURE)
         .await;
     assert_contains(&health.stderr, &format!("{} is unhealthy", addresses[0]));
 
@@ -29,8 +28,7 @@ async fn a_write_gets_past_a_dead_or_frozen_first_endpoint() {
     let stale = ctl.ok("get a --consistency s").await;
     assert!(stale.is_empty() || stale.starts_with("a\n"), "{stale}");
     let members = ctl
-        .spawn("--api v3 member list --command-timeout 3s")
-        .exits(exit::FAILURE)
+        .exits("--api v3 member list --command-timeout 3s", exit::FAILURE)
         .await;
     assert_eq!(members.stdout.lines().count(), 3, "{members:?}");
 }
@@ -53,8 +51,7 @@ async fn streams_continue_while_members_are_killed_in_turn() {
             assert_eq!(watch.line().await, expected);
         }
         assert!(renewals.line().await.contains("keepalived"));
-        cluster.run(victim);
-        cluster.wait_until_serving(victim).await;
+        cluster.run_until_serving(victim).await;
     }
     ctl.ok(&format!("lease revoke {lease:x}")).await;
     assert!(
@@ -82,8 +79,7 @@ async fn an_expired_token_is_renewed() {
     ctl.ok("auth enable").await;
     // The release comes long after the login, and nothing in between uses the token.
     let finished = ctl
-        .spawn("-u root:secret lock --ttl 600 job sleep 3")
-        .exits(0)
+        .exits("-u root:secret lock --ttl 600 job sleep 3", 0)
         .await;
     assert_eq!(finished.stderr, "");
     assert_eq!(ctl.ok("-u root:secret get --prefix job/").await, "");
@@ -101,7 +97,7 @@ async fn v3_holders_take_turns_and_stop_when_their_key_is_deleted() {
     eventually("the second holder waits", is_queued).await;
     assert!(second.child.try_wait().expect("a child").is_none());
     ctl.ok(&format!("del {key}")).await;
-    assert_contains(&first.exits(exit::LOCK_LOST).await.stderr, "lost the lock");
+    first.fails(exit::LOCK_LOST, "lost the lock").await;
     let number = |text: &str| text.parse::<u64>().expect("a token");
     assert!(number(&second.line().await) > number(token));
 }

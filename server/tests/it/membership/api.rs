@@ -7,23 +7,17 @@ use super::operator::{JSON, assert_refused};
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
 
+const IS_LEARNER: &str = "etcd_server_is_learner";
+
 #[tokio::test]
 async fn a_permanent_learner_votes_only_after_promotion() {
     let mut cluster = Cluster::start(1, &[]).await;
     let learner = cluster.allocate();
     cluster.add_and_start(0, learner, true).await;
     cluster.wait_for_health(learner).await;
-    assert_eq!(
-        cluster.put(learner, "/v2/keys/a", "value=1").await.status,
-        201
-    );
+    cluster.create(learner, "/v2/keys/a", "value=1").await;
     assert_eq!(cluster.member_entry(0, learner).await["isLearner"], true);
-    assert_eq!(
-        cluster
-            .metric_value(learner, "etcd_server_is_learner")
-            .await,
-        "1"
-    );
+    assert_eq!(cluster.metric_value(learner, IS_LEARNER).await, "1");
     cluster.kill(learner);
     assert_eq!(cluster.put(0, "/v2/keys/a", "value=2").await.status, 200);
 
@@ -46,12 +40,7 @@ async fn a_permanent_learner_votes_only_after_promotion() {
         Null
     );
     assert_refused(&cluster.change(0, "POST", &promote, &Null).await, &id);
-    assert_eq!(
-        cluster
-            .metric_value(learner, "etcd_server_is_learner")
-            .await,
-        "0"
-    );
+    assert_eq!(cluster.metric_value(learner, IS_LEARNER).await, "0");
 
     let transfer = async || {
         let response = cluster
@@ -104,8 +93,7 @@ async fn members_move_to_new_peer_urls() {
         cluster.change_peer_port(member);
         let body = json!({"peerURLs": [cluster.peer_url(member)]});
         assert_eq!(cluster.change(0, "PUT", &path, &body).await.status, 204);
-        cluster.kill(member);
-        cluster.run(member);
+        cluster.kill_and_run(member);
         cluster.wait_for_health(member).await;
     }
 }
@@ -115,10 +103,8 @@ async fn only_root_changes_members_when_auth_is_enabled() {
     let cluster = Cluster::start(1, &[]).await;
     for user in ["root", "bob"] {
         let body = json!({"user": user, "password": "pw"}).to_string();
-        let created = cluster
-            .put(0, &format!("/v2/auth/users/{user}"), &body)
-            .await;
-        assert_eq!(created.status, 201);
+        let target = format!("/v2/auth/users/{user}");
+        cluster.create(0, &target, &body).await;
     }
     assert_eq!(cluster.put(0, "/v2/auth/enable", "").await.status, 200);
     // The credentials are `root:pw` and `bob:pw`.

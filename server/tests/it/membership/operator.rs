@@ -107,12 +107,7 @@ impl Cluster {
     }
 
     pub(super) async fn expect_exit_after_removal(&mut self, member: usize) {
-        assert_eq!(
-            self.wait_for_exit(member).await,
-            Some(0),
-            "{}",
-            self.log(member)
-        );
+        self.expect_exit(member, 0).await;
         self.wait_for_log(member, "removed from the cluster").await;
     }
 

@@ -12,12 +12,7 @@ async fn a_wiped_member_is_replaced_under_its_old_name_and_url() {
     // The old ID cannot be claimed a second time.
     cluster.set_joining(2);
     cluster.run(2);
-    assert_eq!(
-        cluster.wait_for_exit(2).await,
-        Some(1),
-        "{}",
-        cluster.log(2)
-    );
+    cluster.expect_exit(2, 1).await;
 
     cluster.remove(0, 2).await;
     cluster.add_and_start(1, 2, false).await;
@@ -32,7 +27,7 @@ async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
     let mut cluster = Cluster::start(3, &[]).await;
     let load = Workload::with_retries(&cluster.addresses()[..1]);
     load.wait_for_progress(&cluster).await;
-    assert_eq!(cluster.put(0, "/v2/keys/a", "value=1").await.status, 201);
+    cluster.create(0, "/v2/keys/a", "value=1").await;
     cluster.kill(1);
     cluster.kill(2);
     // A member may acknowledge a write that so far only the other two have on disk.
@@ -53,7 +48,7 @@ async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
     cluster.run(1);
     cluster.run(2);
     cluster.wait_for_health(1).await;
-    assert_eq!(cluster.put(1, "/v2/keys/old", "value=1").await.status, 201);
+    cluster.create(1, "/v2/keys/old", "value=1").await;
     load.verify(&cluster, &[0, joined]).await;
     assert_eq!(cluster.get(joined, "/v2/keys/a").await.status, 200);
     assert_eq!(cluster.get(0, "/v2/keys/old").await.status, 404);

@@ -93,7 +93,6 @@ async fn shrinks_to_a_single_member_that_restarts_alone() {
     load.wait_for_progress(&cluster).await;
     cluster.remove(second, 0).await;
     cluster.expect_exit_after_removal(0).await;
-    cluster.kill(second);
-    cluster.run(second);
+    cluster.kill_and_run(second);
     load.verify(&cluster, &[second]).await;
 }

@@ -127,7 +127,7 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
         cluster.kill(1);
     } else {
         // After activation, the old binary refuses the directory and leaves it usable.
-        assert_eq!(cluster.wait_for_exit(1).await, Some(1));
+        cluster.expect_exit(1, 1).await;
         assert!(cluster.log(1).lines().last().unwrap().contains("format"));
     }
     start(&mut cluster, 1, Version::New);
@@ -157,7 +157,7 @@ async fn a_purge_is_refused_until_all_members_are_upgraded() {
 
     cluster.kill(1);
     start(&mut cluster, 1, Version::Old);
-    assert_eq!(cluster.wait_for_exit(1).await, Some(1));
+    cluster.expect_exit(1, 1).await;
     assert!(cluster.log(1).lines().last().unwrap().contains("format"));
 }
 

@@ -23,10 +23,10 @@ pub(super) async fn requests_go_to_healthy_nodes(store: Store) {
     }
     let mut nodes = DirectoryCache::read(&store, "/balancer/nodes").await;
     if nodes.values.contains_key("n2") {
-        assert_eq!(nodes.next_change().await, ("expire".into(), "n2".into()));
+        nodes.expect_change("expire", "n2").await;
     }
     store.delete("/balancer/nodes/n3").await;
-    assert_eq!(nodes.next_change().await, ("delete".into(), "n3".into()));
+    nodes.expect_change("delete", "n3").await;
     store.put("/balancer/nodes/n4", "value=n4.local:80").await;
     nodes.next_change().await;
     let sent: Vec<_> = nodes.values.values().cycle().take(4).collect();

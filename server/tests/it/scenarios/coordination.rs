@@ -41,9 +41,7 @@ pub(super) async fn a_console_schedules_work(store: Store) {
     };
     let console = async {
         let order = store.put("/schedule/push", "value=send newsletter").await;
-        let done = store
-            .next_event_after(order.node.modified_index, "/schedule/push")
-            .await;
+        let done = store.next_event_of(&order.node).await;
         assert_eq!(done.action, "compareAndSwap");
         assert_eq!(done.node.value, "sent newsletter");
     };
@@ -65,14 +63,8 @@ pub(super) async fn tasks_report_progress(store: Store) {
     }
     let short_ttl = "dir=true&prevExist=true&ttl=1";
     store.put("/progress/nightly", short_ttl).await;
-    assert_eq!(
-        seen.next_change().await,
-        ("update".into(), "nightly".into())
-    );
-    assert_eq!(
-        seen.next_change().await,
-        ("expire".into(), "nightly".into())
-    );
+    seen.expect_change("update", "nightly").await;
+    seen.expect_change("expire", "nightly").await;
     let gone = store.try_request("GET", "/progress/nightly", "").await;
     assert_eq!(
         gone.expect_err("the whole directory").error_code,

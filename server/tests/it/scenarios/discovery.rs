@@ -34,9 +34,7 @@ pub(super) async fn directories(store: Store) {
     store.put("/Dir1/Dir4/below", "value=too").await;
     let short_ttl = "dir=true&prevExist=true&ttl=1";
     let updated = store.put("/Dir1/Dir4", short_ttl).await;
-    let expired = store
-        .next_event_after(updated.node.modified_index, "/Dir1/Dir4")
-        .await;
+    let expired = store.next_event_of(&updated.node).await;
     assert_eq!(
         (&*expired.action, &*expired.node.key),
         ("expire", "/Dir1/Dir4")
@@ -68,21 +66,12 @@ pub(super) async fn instances_register_themselves(store: Store) {
     let mut instances = DirectoryCache::read(&store, SERVICE).await;
     assert_eq!(instances.values.len(), 1);
     register("second", 1).await;
-    assert_eq!(
-        instances.next_change().await,
-        ("set".into(), "second".into())
-    );
+    instances.expect_change("set", "second").await;
     assert!(instances.values["second"].contains("\"port\":\"3000\""));
     // The second instance stops refreshing, while the first continues.
-    assert_eq!(
-        instances.next_change().await,
-        ("expire".into(), "second".into())
-    );
+    instances.expect_change("expire", "second").await;
     register("first", 60).await;
-    assert_eq!(
-        instances.next_change().await,
-        ("set".into(), "first".into())
-    );
+    instances.expect_change("set", "first").await;
     assert!(instances.values.keys().eq(["first"]));
 }
 

@@ -40,9 +40,7 @@ pub(super) async fn a_lock_has_one_holder_at_a_time(store: Store) {
                 let Ok(held) = store.try_request("GET", "/mutex/lock", "").await else {
                     continue;
                 };
-                store
-                    .next_event_after(held.node.modified_index, "/mutex/lock")
-                    .await;
+                store.next_event_of(&held.node).await;
             }
             section.run(&store, "/mutex/count").await;
             store
@@ -50,9 +48,7 @@ pub(super) async fn a_lock_has_one_holder_at_a_time(store: Store) {
                 .await;
         });
     }
-    while let Some(ended) = holders.join_next().await {
-        ended.expect("its turn");
-    }
+    holders.join_all().await;
     assert_eq!(
         store.get("/mutex/count").await.node.value,
         HOLDERS.to_string()
@@ -64,9 +60,7 @@ pub(super) async fn a_dead_holders_lock_expires(store: Store) {
     let dead = store
         .put("/lease/lock?prevExist=false", "value=dead&ttl=1")
         .await;
-    let freed = store
-        .next_event_after(dead.node.modified_index, "/lease/lock")
-        .await;
+    let freed = store.next_event_of(&dead.node).await;
     assert_eq!(freed.action, "expire");
     store
         .put("/lease/lock?prevExist=false", "value=next&ttl=60")
@@ -103,10 +97,7 @@ pub(super) async fn the_first_in_line_holds_a_lock(store: Store) {
             (mine, turn)
         });
     }
-    let mut turns = Vec::new();
-    while let Some(ended) = holders.join_next().await {
-        turns.push(ended.expect("its turn"));
-    }
+    let mut turns = holders.join_all().await;
     turns.sort();
     let turns = turns
         .iter()

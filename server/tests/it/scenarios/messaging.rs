@@ -27,9 +27,7 @@ pub(super) async fn configuration_is_pushed(store: Store) {
             .put("/config/app/pool", &format!("value={pool}"))
             .await;
     }
-    while let Some(ended) = programs.join_next().await {
-        ended.expect("all changes");
-    }
+    programs.join_all().await;
 }
 
 /// The nodes of a search service update a shared segment count without losing an increment.
@@ -54,9 +52,7 @@ pub(super) async fn concurrent_increments_are_not_lost(store: Store) {
             }
         });
     }
-    while let Some(ended) = nodes.join_next().await {
-        ended.expect("all segments");
-    }
+    nodes.join_all().await;
     let segments = store.get("/search/segments").await.node.value;
     assert_eq!(segments, (NODES * SEGMENTS).to_string());
 }

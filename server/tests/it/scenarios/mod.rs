@@ -11,7 +11,6 @@ mod primitives;
 mod queues;
 mod store;
 
-use std::future::Future;
 use std::net::SocketAddr;
 
 use tokio::task::JoinSet;
@@ -80,7 +79,7 @@ async fn run_scenarios(addresses: Vec<SocketAddr>) {
     runner.add(primitives::a_timer_wakes_its_waiters);
     runner.add(primitives::a_failed_comparison_gives_the_reason);
     runner.add(primitives::a_past_event_can_be_read_again);
-    runner.join_all().await;
+    runner.scenarios.join_all().await;
 }
 
 struct ScenarioRunner {
@@ -94,11 +93,5 @@ impl ScenarioRunner {
         F: Future<Output = ()> + Send + 'static,
     {
         self.scenarios.spawn(scenario(self.store.clone()));
-    }
-
-    async fn join_all(mut self) {
-        while let Some(ended) = self.scenarios.join_next().await {
-            ended.expect("a scenario panicked; see above");
-        }
     }
 }

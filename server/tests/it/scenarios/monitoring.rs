@@ -35,21 +35,11 @@ pub(super) async fn candidates_are_elected_in_turn(store: Store) {
                     break elected.node.modified_index;
                 }
                 if let Ok(leader) = store.try_request("GET", "/election/leader", "").await {
-                    let since = leader.node.modified_index;
-                    assert_eq!(
-                        store
-                            .next_event_after(since, "/election/leader")
-                            .await
-                            .action,
-                        "expire"
-                    );
+                    assert_eq!(store.next_event_of(&leader.node).await.action, "expire");
                 }
             }
         });
     }
-    let mut terms = Vec::new();
-    while let Some(ended) = candidates.join_next().await {
-        terms.push(ended.expect("it led"));
-    }
+    let terms = candidates.join_all().await;
     assert!(terms.is_sorted(), "each after the one before: {terms:?}");
 }

@@ -8,9 +8,7 @@ use super::store::{COMPARE_FAILED, Store};
 pub(super) async fn a_timer_wakes_its_waiters(store: Store) {
     let set_at = Instant::now();
     let timer = store.put("/timer", "value=10seconds&ttl=10").await;
-    let event = store
-        .next_event_after(timer.node.modified_index, "/timer")
-        .await;
+    let event = store.next_event_of(&timer.node).await;
     assert_eq!(event.action, "expire");
     assert_eq!(
         event.prev_node.expect("the previous node").value,

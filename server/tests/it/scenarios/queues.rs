@@ -27,10 +27,7 @@ async fn take_all(store: &Store, queue: &str) -> Vec<String> {
 async fn wait(store: &Store, condition: &str, wanted: &str) {
     let mut current = store.get(condition).await.node;
     while current.value != wanted {
-        current = store
-            .next_event_after(current.modified_index, condition)
-            .await
-            .node;
+        current = store.next_event_of(&current).await.node;
     }
 }
 

@@ -101,6 +101,10 @@ impl Store {
         let target = format!("{key}?wait=true&recursive=true&waitIndex={next}");
         self.get(&target).await
     }
+
+    pub(super) async fn next_event_of(&self, node: &Node) -> Reply {
+        self.next_event_after(node.modified_index, &node.key).await
+    }
 }
 
 /// A local copy of a directory, read once and then updated by watching.
@@ -139,6 +143,10 @@ impl DirectoryCache {
             self.values.insert(name.clone(), event.node.value);
         }
         (event.action, name)
+    }
+
+    pub(super) async fn expect_change(&mut self, action: &str, name: &str) {
+        assert_eq!(self.next_change().await, (action.into(), name.into()));
     }
 }
 

@@ -36,6 +36,13 @@ impl Runner {
         Self::start_with(Command::new(ctl_program()), cluster, flags)
     }
 
+    #[track_caller]
+    pub(crate) fn caught_up(cluster: &Cluster, flags: &str) -> Self {
+        let runner = Self::start(cluster, flags);
+        runner.catch_up();
+        runner
+    }
+
     /// Like [`Self::start`], for a command that runs quoratectl with the arguments that it gets.
     pub(crate) fn start_with(mut command: Command, cluster: &Cluster, flags: &str) -> Self {
         let metrics = free_port();
@@ -67,6 +74,11 @@ impl Runner {
             Ok(value) => value,
             Err(error) => panic!("{error}\n{}", self.log()),
         }
+    }
+
+    #[track_caller]
+    pub(crate) fn eventually(&self, description: &str, condition: impl Fn() -> bool) {
+        self.until(description, || condition().then_some(()));
     }
 
     pub(crate) fn scrape(&self) -> Exposition {

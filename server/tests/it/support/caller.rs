@@ -79,6 +79,12 @@ impl TlsClient {
         HttpConnection::handshake(stream).await.expect("HTTP")
     }
 
+    /// The status of a GET on a new connection.
+    pub(crate) async fn status(&self, address: SocketAddr) -> StatusCode {
+        let response = self.http(address).await.ask("GET", "").await;
+        response.expect("a response").0
+    }
+
     pub(crate) async fn expect_alert(&self, address: SocketAddr) -> AlertDescription {
         let attempt = async {
             let mut stream = self.connect(address).await?;

@@ -11,6 +11,7 @@ use quorate_core::store::backup::{Node, Record};
 use quorate_harness::{Member, Process, Signal, TimedOut, Wait};
 use quorate_runtime::{RestoreOptions, restore};
 
+use crate::support::authority::Authority;
 use crate::support::client::{Client, Response};
 use crate::support::harness::Scratch;
 use crate::support::process::run;
@@ -90,6 +91,17 @@ impl Cluster {
         self
     }
 
+    /// Creates the CA `name` and a peer certificate, and returns the flags for their files.
+    pub(crate) fn peer_tls_flags(&self, name: &str) -> [String; 3] {
+        let ca = Authority::new(name);
+        let (cert, key) = ca.sign("peer", |_| {});
+        [("trusted-ca", ca.pem()), ("cert", cert), ("key", key)].map(|(kind, pem)| {
+            let path = self.path(&format!("{name}-{kind}"));
+            fs::write(&path, pem).expect("a file");
+            format!("--peer-{kind}-file={}", path.display())
+        })
+    }
+
     /// Bootstraps with the discovery flag `flag` instead of `--initial-cluster`.
     pub(crate) fn with_bootstrap_flag(mut self, flag: String) -> Self {
         self.processes.bootstrap_flag = Some(flag);
@@ -151,6 +163,18 @@ impl Cluster {
         self.run(index);
     }
 
+    /// Starts a member, and waits until the new process logs `text`.
+    pub(crate) async fn run_until_logged(&mut self, index: usize, text: &str) {
+        let since = self.log(index).len();
+        self.run(index);
+        self.wait_for_log_since(index, since, text).await;
+    }
+
+    pub(crate) async fn run_until_serving(&mut self, index: usize) {
+        self.run(index);
+        self.wait_until_serving(index).await;
+    }
+
     pub(crate) fn run_all(&mut self) {
         (0..self.addresses().len()).for_each(|index| self.run(index));
     }
@@ -198,10 +222,14 @@ impl Cluster {
         drop(process.expect("the process runs"));
     }
 
-    /// Kills a member, starts it again and waits until it serves.
-    pub(crate) async fn crash(&mut self, index: usize) {
+    pub(crate) fn kill_and_run(&mut self, index: usize) {
         self.kill(index);
         self.run(index);
+    }
+
+    /// Kills a member, starts it again and waits until it serves.
+    pub(crate) async fn crash(&mut self, index: usize) {
+        self.kill_and_run(index);
         self.wait_until_serving(index).await;
     }
 
@@ -214,6 +242,11 @@ impl Cluster {
     /// Like [`Cluster::stop`], and expects status 0.
     pub(crate) async fn shut_down(&mut self, index: usize) {
         assert_eq!(self.stop(index).await, Some(0), "{}", self.log(index));
+    }
+
+    pub(crate) async fn expect_exit(&mut self, index: usize, code: i32) {
+        let found = self.wait_for_exit(index).await;
+        assert_eq!(found, Some(code), "{}", self.log(index));
     }
 
     pub(crate) async fn wait_for_exit(&mut self, index: usize) -> Option<i32> {
@@ -348,6 +381,11 @@ impl Cluster {
 
     pub(crate) async fn put(&self, index: usize, target: &str, form: &str) -> Response {
         self.ask(index, "PUT", target, form).await
+    }
+
+    pub(crate) async fn create(&self, index: usize, target: &str, form: &str) {
+        let response = self.put(index, target, form).await;
+        assert_eq!(response.status, 201, "{response:?}");
     }
 
     /// A field of the Raft state in a member's `/debug/vars`.

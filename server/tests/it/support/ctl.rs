@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::Duration;
 
+use quorate::client::GrpcClient;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
@@ -11,9 +12,10 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
 use crate::support::cluster::Cluster;
-use crate::support::exit;
 use crate::support::harness::TestServer;
 use crate::support::programs::ctl_program;
+use crate::support::v3::connect;
+use crate::support::{assert_contains, exit};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,10 +41,21 @@ pub(crate) async fn with_server(flags: &[&str]) -> (TestServer, Ctl) {
     (server, ctl)
 }
 
+pub(crate) async fn with_client(flags: &[&str]) -> (TestServer, Ctl, GrpcClient) {
+    let (server, ctl) = with_server(flags).await;
+    let client = connect(server.address);
+    (server, ctl, client)
+}
+
 pub(crate) async fn with_cluster(size: usize, flags: &[&str]) -> (Cluster, Ctl) {
     let cluster = Cluster::start(size, flags).await;
     let ctl = Ctl::new(&cluster.addresses());
     (cluster, ctl)
+}
+
+/// Expects success, and returns standard output.
+pub(crate) async fn output_of(command: &mut Command) -> String {
+    Running::start(command).exits(0).await.stdout
 }
 
 impl Ctl {
@@ -73,14 +86,18 @@ impl Ctl {
         Running::start(self.command(arguments).args(["--", "sh", "-c", script]))
     }
 
+    pub(crate) async fn exits(&self, arguments: &str, code: i32) -> Finished {
+        self.spawn(arguments).exits(code).await
+    }
+
     /// Expects success, and returns standard output.
     pub(crate) async fn ok(&self, arguments: &str) -> String {
-        self.spawn(arguments).exits(0).await.stdout
+        self.exits(arguments, 0).await.stdout
     }
 
     /// Expects the exit code `code`, with `message` on standard error.
     pub(crate) async fn fails(&self, arguments: &str, code: i32, message: &str) {
-        let finished = self.spawn(arguments).exits(code).await;
+        let finished = self.exits(arguments, code).await;
         assert!(
             finished.stderr.contains(message),
             "{arguments}: {finished:?}"
@@ -116,8 +133,12 @@ impl Ctl {
 
 impl Running {
     pub(crate) fn start(command: &mut Command) -> Self {
+        Self::with_stdin(command, Stdio::null())
+    }
+
+    pub(crate) fn with_stdin(command: &mut Command, stdin: Stdio) -> Self {
         command
-            .stdin(Stdio::null())
+            .stdin(stdin)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut child = command
@@ -171,5 +192,9 @@ impl Running {
         let finished = self.finish().await;
         assert_eq!(finished.code, Some(code), "{finished:?}");
         finished
+    }
+
+    pub(crate) async fn fails(&mut self, code: i32, message: &str) {
+        assert_contains(&self.exits(code).await.stderr, message);
     }
 }

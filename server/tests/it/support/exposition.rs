@@ -92,6 +92,16 @@ impl Exposition {
         samples.map(|sample| sample.value).collect()
     }
 
+    /// Asserts that the name and labels of each line select one sample, with the line's value.
+    #[track_caller]
+    pub(crate) fn assert_samples(&self, lines: &[&str]) {
+        for line in lines {
+            let sample = Sample::parse(line);
+            let labels = Vec::from_iter(sample.labels.iter().map(|(k, v)| (&**k, &**v)));
+            assert_eq!(self.values(&sample.name, &labels), [sample.value], "{line}");
+        }
+    }
+
     /// The label names of the samples called `name`, or `None` if there is no such sample.
     pub(crate) fn labels(&self, name: &str) -> Option<BTreeSet<&str>> {
         let mut samples = self.samples(name).peekable();

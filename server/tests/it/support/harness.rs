@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use quorate::server::ServeError;
 use quorate_testing::Member;
 use tempfile::TempDir;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -71,6 +73,12 @@ impl TestServer {
 
     pub(crate) async fn client(&self) -> Client {
         Client::connect(self.address).await
+    }
+
+    pub(crate) async fn send_raw(&self, bytes: &[u8]) -> TcpStream {
+        let mut stream = TcpStream::connect(self.address).await.expect("a server");
+        stream.write_all(bytes).await.expect("the write succeeds");
+        stream
     }
 
     pub(crate) async fn ask(&self, method: &str, target: &str, form: &str) -> Response {

@@ -7,6 +7,7 @@ pub(crate) mod caller;
 pub(crate) mod checker;
 pub(crate) mod cluster;
 pub(crate) mod ctl;
+pub(crate) mod errors;
 pub(crate) mod exit;
 pub(crate) mod exposition;
 pub(crate) mod files;

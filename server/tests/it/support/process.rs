@@ -7,8 +7,9 @@ use std::process::{ChildStderr, Command, Stdio};
 
 use quorate_harness::Signal;
 
+use crate::support::assert_contains;
 use crate::support::client::{Client, Response};
-use crate::support::harness::SMALL;
+use crate::support::harness::{SMALL, Scratch};
 use crate::support::programs::{ctl_program, server_program};
 
 pub(crate) struct Process {
@@ -21,6 +22,12 @@ impl Process {
     /// Starts the server and waits until it serves.
     pub(crate) fn start(data_dir: &Path, flags: &[&str]) -> Self {
         Self::start_capturing_log(data_dir, flags).0
+    }
+
+    pub(crate) fn in_scratch(flags: &[&str]) -> (Scratch, Self) {
+        let scratch = Scratch::new();
+        let server = Self::start(&scratch.join("data"), flags);
+        (scratch, server)
     }
 
     /// Like `start`, and also returns the startup log.
@@ -142,9 +149,6 @@ fn startup_error(data_dir: &Path, flags: &[&str]) -> String {
 pub(crate) fn check_refused(data_dir: &Path, flags: &[&str], expected: &[&str]) {
     let stderr = startup_error(data_dir, flags);
     for expected_text in expected {
-        assert!(
-            stderr.contains(expected_text),
-            "{expected_text:?} not in {stderr:?}"
-        );
+        assert_contains(&stderr, expected_text);
     }
 }

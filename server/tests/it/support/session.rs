@@ -34,12 +34,30 @@ pub(crate) fn expand(text: &str) -> Value {
     serde_json::from_str(&json).expect(text)
 }
 
+/// The `Authorization` header for `user:password`.
+pub(crate) fn basic(credentials: &str) -> String {
+    format!("Basic {}", b64(credentials))
+}
+
+pub(crate) async fn get_as(address: SocketAddr, target: &str, authorization: &str) -> Response {
+    let mut client = Client::connect(address).await;
+    let headers = [("Authorization", authorization)];
+    client.ask_with("GET", target, &headers, "").await
+}
+
 impl Session {
     pub(crate) fn anonymous(address: SocketAddr) -> Self {
         Self {
             address,
             token: String::new(),
             basic: String::new(),
+        }
+    }
+
+    pub(crate) fn with_token(&self, token: &str) -> Self {
+        Self {
+            token: token.to_owned(),
+            ..self.clone()
         }
     }
 
@@ -53,7 +71,7 @@ impl Session {
         Self {
             address: self.address,
             token: response["token"].as_str().expect("a token").to_owned(),
-            basic: format!("Basic {}", b64(&format!("{name}:{PASSWORD}"))),
+            basic: basic(&format!("{name}:{PASSWORD}")),
         }
     }
 
@@ -116,6 +134,10 @@ impl Session {
         response
     }
 
+    pub(crate) async fn grant(&self, id: u64, ttl: u64) {
+        self.ok("lease/grant", json!({"ID": id, "TTL": ttl})).await;
+    }
+
     pub(crate) async fn fails(&self, path: &str, body: impl ToString, message: &str) {
         let response = self.call(path, body).await;
         assert_eq!(
@@ -140,6 +162,11 @@ impl Session {
     pub(crate) async fn v2_ok(&self, method: &str, path: &str, body: &str) {
         let response = self.v2(method, path, body).await;
         assert!(response.status < 300, "{path}: {response:?}");
+    }
+
+    pub(crate) async fn assert_root_can_write(&self) {
+        let root = self.login("root").await;
+        root.v2_ok("PUT", "keys/a", "value=1").await;
     }
 
     /// Every key with its revisions and lease.

@@ -16,9 +16,17 @@ use tonic::{Code, Status, Streaming};
 
 use crate::support::client::Client;
 use crate::support::cluster::TIMEOUT;
+use crate::support::errors;
+use crate::support::harness::TestServer;
 
 pub(crate) fn connect(address: SocketAddr) -> GrpcClient {
     GrpcClient::new(&format!("http://{address}"), &Trust::default()).expect("a valid URL")
+}
+
+pub(crate) async fn start_with_client(flags: &[&str]) -> (TestServer, GrpcClient) {
+    let server = TestServer::start(flags).await;
+    let client = connect(server.address);
+    (server, client)
 }
 
 pub(crate) fn bytes(text: &str) -> Bytes {
@@ -86,6 +94,11 @@ pub(crate) async fn grant(client: &GrpcClient, id: i64, ttl: i64) {
     client.lease_grant(request).await.expect("a lease");
 }
 
+pub(crate) async fn revoke(client: &GrpcClient, id: i64) {
+    let request = pb::LeaseRevokeRequest { id };
+    client.lease_revoke(request).await.expect("a revocation");
+}
+
 pub(crate) async fn compact(client: &GrpcClient, revision: i64, physical: bool) {
     let request = pb::CompactionRequest { revision, physical };
     client.compact(request).await.expect("a compaction");
@@ -136,14 +149,18 @@ pub(crate) async fn post(
     (response.status, document)
 }
 
-/// Asserts the code of an error, and its text after etcd's prefix.
 #[track_caller]
-pub(crate) fn assert_fails<T>(result: Result<T, Status>, code: Code, message: &str) {
+pub(crate) fn assert_fails<T>(result: Result<T, Status>, (code, message): errors::Error<'_>) {
     let status = result.map(drop).expect_err(message);
     assert_eq!(
         (status.code(), status.message()),
         (code, &*format!("etcdserver: {message}"))
     );
+}
+
+#[track_caller]
+pub(crate) fn assert_code<T>(result: Result<T, Status>, code: Code) {
+    assert_eq!(result.err().map(|status| status.code()), Some(code));
 }
 
 pub(crate) fn op(request: pb::request_op::Request) -> pb::RequestOp {
@@ -153,6 +170,11 @@ pub(crate) fn op(request: pb::request_op::Request) -> pb::RequestOp {
 
 pub(crate) fn put_op(key: &str, value: &str) -> pb::RequestOp {
     op(pb::request_op::Request::RequestPut(put_request(key, value)))
+}
+
+pub(crate) fn range_op(key: &str, range_end: &str) -> pb::RequestOp {
+    let request = range_request(key, range_end);
+    op(pb::request_op::Request::RequestRange(request))
 }
 
 pub(crate) fn txn_request(success: impl IntoIterator<Item = pb::RequestOp>) -> pb::TxnRequest {
@@ -175,6 +197,11 @@ pub(crate) fn watch_request(
     }
 }
 
+pub(crate) fn create_message(request: pb::WatchCreateRequest) -> pb::WatchRequest {
+    let request_union = Some(RequestUnion::CreateRequest(request));
+    pb::WatchRequest { request_union }
+}
+
 pub(crate) struct Watches {
     requests: mpsc::Sender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,
@@ -188,10 +215,14 @@ impl Watches {
             requests,
             responses,
         };
-        watches.send(RequestUnion::CreateRequest(request)).await;
+        watches.create(request).await;
         let response = watches.next().await.expect("a response");
         assert!(response.created && !response.canceled, "{response:?}");
         watches
+    }
+
+    pub(crate) async fn create(&self, request: pb::WatchCreateRequest) {
+        self.send(RequestUnion::CreateRequest(request)).await;
     }
 
     pub(crate) async fn send(&self, request: RequestUnion) {

@@ -47,8 +47,7 @@ async fn responses_match_those_recorded_from_etcd() {
 #[tokio::test]
 async fn a_learner_joins_without_v2_is_promoted_and_takes_over() {
     let mut cluster = Cluster::new(1, &["--election-timeout=1500", "--enable-v2=false"]);
-    cluster.run(0);
-    cluster.wait_until_serving(0).await;
+    cluster.run_until_serving(0).await;
     cluster.allocate();
     let [old, new] = [0, 1].map(|n| Session::anonymous(cluster.addresses()[n]));
     old.ok("kv/put", r#"{"key":"<a>"}"#).await;
@@ -69,8 +68,7 @@ async fn a_learner_joins_without_v2_is_promoted_and_takes_over() {
     .await;
 
     cluster.set_joining(1);
-    cluster.run(1);
-    cluster.wait_until_serving(1).await;
+    cluster.run_until_serving(1).await;
     new.ok("kv/put", r#"{"key":"<b>"}"#).await;
     assert_eq!(new.ok("maintenance/status", "{}").await["isLearner"], true);
     let hash = async |member: &Session, revision: i64| {
@@ -115,7 +113,7 @@ async fn a_learner_joins_without_v2_is_promoted_and_takes_over() {
         "clientURLs": [format!("http://{}", new.address)],
     }]);
     assert_eq!(remaining["members"], expected);
-    assert_eq!(cluster.wait_for_exit(0).await, Some(0));
+    cluster.expect_exit(0, 0).await;
 }
 
 #[tokio::test]

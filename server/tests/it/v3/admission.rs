@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::memory::{fill, range_stream};
@@ -23,12 +22,8 @@ const SMALL_BUDGET: &str = "--client-memory-bytes=16MiB";
 
 /// How often `limit` has made the server take `action` against a client.
 async fn times_limited(server: &TestServer, limit: &str, action: &str) -> u64 {
-    let labels = format!(r#"limit="{limit}",action="{action}""#);
-    metric(
-        server.address,
-        &format!("quorate_client_limited_total{{{labels}}}"),
-    )
-    .await
+    let series = format!(r#"quorate_client_limited_total{{limit="{limit}",action="{action}"}}"#);
+    metric(server.address, &series).await
 }
 
 #[tokio::test]
@@ -182,14 +177,8 @@ async fn a_client_that_does_not_read_can_upload_but_cannot_queue_errors() {
 
     let mut streams = (5..).step_by(2);
     for (number, stream) in (0..1000).zip(&mut streams) {
-        let request = message(
-            stream,
-            END_STREAM,
-            &put_request(&format!("b{number}"), &value[..16_000]),
-        );
-        connection
-            .send(&[begin_call(stream, "KV/Put"), request].concat())
-            .await;
+        let request = put_request(&format!("b{number}"), &value[..16_000]);
+        connection.call(stream, "KV/Put", &request).await;
     }
     eventually("the last put arrives", async || {
         get(&client, "b999").await.is_some()
@@ -243,10 +232,8 @@ async fn a_stream_that_is_reset_as_malformed_is_counted() {
         .await;
     connection.wait_for(RST_STREAM, 3).await;
     assert_eq!(times_limited(&server, "protocol", "ended").await, 1);
-    connection.send(&begin_call(5, "KV/Range")).await;
-    connection
-        .send(&message(5, END_STREAM, &range_request("a", "")))
-        .await;
+    let request = range_request("a", "");
+    connection.call(5, "KV/Range", &request).await;
     connection.wait_for(DATA, 5).await;
 }
 
@@ -254,8 +241,7 @@ async fn a_stream_that_is_reset_as_malformed_is_counted() {
 async fn a_client_that_leaves_within_the_preface_is_forgotten_at_once() {
     let server = TestServer::start(&[]).await;
     for sent in ["P", "PRI * HTTP/2.0\r\n"] {
-        let mut stream = TcpStream::connect(server.address).await.unwrap();
-        stream.write_all(sent.as_bytes()).await.unwrap();
+        let mut stream = server.send_raw(sent.as_bytes()).await;
         stream.shutdown().await.unwrap();
         let closed = timeout(TIMEOUT, stream.read(&mut [0])).await;
         assert_eq!(closed.expect("no wait for the header timeout").unwrap(), 0);
@@ -290,11 +276,7 @@ async fn a_burst_that_sends_its_heads_first_is_not_refused() {
     let heads = streams().flat_map(|it| begin_call(it, "KV/Put"));
     connection.send(&Vec::from_iter(heads)).await;
     connection.ping().await;
-    let request = pb::PutRequest {
-        key: bytes("b"),
-        value: bytes(&"x".repeat(1000)),
-        ..Default::default()
-    };
+    let request = put_request("b", &"x".repeat(1000));
     let bodies = streams().flat_map(|it| message(it, END_STREAM, &request));
     connection.send(&Vec::from_iter(bodies)).await;
     let puts = async || metric(server.address, "etcd_mvcc_put_total").await == 1100;
@@ -310,9 +292,7 @@ async fn watchers_hold_little_in_the_middle_of_a_huge_revision() {
         prev_kv: true,
         ..watch_request("a", "b", 0)
     };
-    let request = pb::WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(create)),
-    };
+    let request = create_message(create);
     let mut watchers = Vec::new();
     for _ in 0..16 {
         let mut connection = Connection::open(server.address).await;
@@ -321,13 +301,7 @@ async fn watchers_hold_little_in_the_middle_of_a_huge_revision() {
         connection.wait_for(DATA, 3).await;
         watchers.push(connection);
     }
-    let delete = pb::DeleteRangeRequest {
-        key: bytes("a"),
-        range_end: bytes("b"),
-        prev_kv: false,
-    };
-    let deleted = writer.unary::<_, ()>("/etcdserverpb.KV/DeleteRange", delete);
-    deleted.await.unwrap();
+    delete(&writer, "a", "b").await;
     for connection in &mut watchers {
         connection.wait_for(DATA, 3).await;
     }
@@ -370,11 +344,9 @@ async fn a_revision_larger_than_the_budget_reaches_every_watcher() {
 
     let request = r#"{"create_request":{"key":"YQ==","range_end":"Yg==","prev_kv":true}}"#;
     let mut json = server.client().await;
-    let head = format!(
-        "POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n",
-        request.len()
-    );
-    json.send((head + request).as_bytes()).await;
+    let headers = [("Content-Type", "application/json")];
+    json.send_request("POST", "/v3/watch", &headers, request)
+        .await;
     assert_eq!(json.head().await.status, 200);
     json.expect_piece("created").await;
     let read_json = async {
@@ -385,15 +357,5 @@ async fn a_revision_larger_than_the_budget_reaches_every_watcher() {
             assert_eq!(piece["result"]["fragment"] == true, events < KEYS);
         }
     };
-    let delete = pb::DeleteRangeRequest {
-        key: bytes("a"),
-        range_end: bytes("b"),
-        prev_kv: false,
-    };
-    let (deleted, ..) = tokio::join!(
-        writer.unary::<_, ()>("/etcdserverpb.KV/DeleteRange", delete),
-        readers,
-        read_json
-    );
-    deleted.unwrap();
+    tokio::join!(delete(&writer, "a", "b"), readers, read_json);
 }

@@ -10,7 +10,7 @@ use super::{b64, range_request};
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
-use crate::support::session::{Session, expand};
+use crate::support::session::{Session, expand, get_as};
 use crate::support::tls_files::{BOTH, TlsFiles};
 
 const KEY: &str = r#"{"key":"</a>"}"#;
@@ -24,8 +24,7 @@ async fn a_token_works_on_every_member_and_after_restarts_until_auth_is_disabled
     root.add_user("user", &[["READ", "/a", ""]]).await;
     let user = root.login("user").await;
     cluster.stop(2).await;
-    cluster.run(2);
-    cluster.wait_until_serving(2).await;
+    cluster.run_until_serving(2).await;
     cluster.leader().await;
     for address in cluster.addresses() {
         let user = Session {
@@ -36,12 +35,8 @@ async fn a_token_works_on_every_member_and_after_restarts_until_auth_is_disabled
         user.fails("kv/put", KEY, "permission denied").await;
     }
     for (session, status) in [(&root, 200), (&user, 401)] {
-        let headers = [("Authorization", &*session.token)];
-        let mut client = cluster.client(1).await;
-        assert_eq!(
-            client.open_with("/admin/status", &headers).await.status,
-            status
-        );
+        let response = get_as(cluster.addresses()[1], "/admin/status", &session.token).await;
+        assert_eq!(response.status, status);
     }
 
     // Forge tokens: replace "user" with "root" in base64, or prefix the expiry with a digit. Both
@@ -49,12 +44,8 @@ async fn a_token_works_on_every_member_and_after_restarts_until_auth_is_disabled
     let other_name = user.token.replacen("dXNlcg", "cm9vdA", 1);
     let later_expiry = user.token.replacen('.', ".9", 1);
     for token in [other_name, later_expiry] {
-        Session {
-            token,
-            ..user.clone()
-        }
-        .fails("kv/range", KEY, "invalid auth token")
-        .await;
+        let forged = user.with_token(&token);
+        forged.fails("kv/range", KEY, "invalid auth token").await;
     }
     root.ok("auth/disable", "{}").await;
     user.ok("auth/enable", "{}").await;

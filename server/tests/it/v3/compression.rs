@@ -111,13 +111,7 @@ async fn a_message_that_expands_greatly_needs_a_login() {
     assert_eq!(renew(padded(120_000)).await["grpc-status"], "0");
 
     Session::anonymous(server.address).enable_auth().await;
-    let create = pb::WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(watch_request(
-            &"k".repeat(30_000),
-            "",
-            0,
-        ))),
-    };
+    let create = create_message(watch_request(&"k".repeat(30_000), "", 0));
     let refused = timeout(TIMEOUT, call(&server, "Watch/Watch", "gzip", gzip(&create))).await;
     let (headers, body) = refused.expect("the stream ends");
     assert_eq!(headers["grpc-status"], "3");

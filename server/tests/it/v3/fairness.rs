@@ -39,11 +39,11 @@ async fn watch_all(member: &Cluster, keys: impl IntoIterator<Item = String>) -> 
     let client = connect(member.addresses()[0]);
     let mut watches = Watches::open(&client, watch_request("idle", "", 0)).await;
     for key in keys {
-        let request = RequestUnion::CreateRequest(pb::WatchCreateRequest {
+        let request = pb::WatchCreateRequest {
             prev_kv: true,
             ..watch_request(&key, "", 0)
-        });
-        watches.send(request).await;
+        };
+        watches.create(request).await;
         assert!(watches.next().await.expect("a response").created);
     }
     watches

@@ -28,13 +28,10 @@ async fn v3_and_the_reported_versions_follow_the_cluster_format() {
         let server = Process::start(&scratch.join("data"), &[flag]);
         let written = connect(server.address).put(put_request("a", "")).await;
         let expected = format!(r#"{{"etcdserver":"{version}","etcdcluster":"{cluster}"}}"#);
-        let is_reported = async || {
-            let mut client = Client::connect(server.address).await;
-            client.get("/version").await.body.trim_end() == expected
-        };
+        let is_reported = async || server.get("/version").await.body.trim_end() == expected;
         eventually(&expected, is_reported).await;
         if cluster == "3.4.0" {
-            assert_fails(written, Code::Unavailable, "not capable");
+            assert_fails(written, errors::NOT_CAPABLE);
             continue;
         }
         assert!(written.is_ok(), "{written:?}");
@@ -48,8 +45,7 @@ async fn v3_and_the_reported_versions_follow_the_cluster_format() {
 
 #[tokio::test]
 async fn automatic_compaction_removes_old_revisions() {
-    let server = TestServer::start(&["--auto-compaction-retention=1s"]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&["--auto-compaction-retention=1s"]).await;
     let revision = put(&client, "a", "1").await;
     put(&client, "a", "2").await;
     let read = || {
@@ -59,11 +55,7 @@ async fn automatic_compaction_removes_old_revisions() {
         })
     };
     eventually("the compaction", async || read().await.is_err()).await;
-    assert_fails(
-        read().await,
-        Code::OutOfRange,
-        "mvcc: required revision has been compacted",
-    );
+    assert_fails(read().await, errors::COMPACTED);
 }
 
 #[tokio::test]
@@ -78,7 +70,7 @@ async fn a_short_history_is_reported() {
 
 #[tokio::test]
 async fn the_stream_limit_is_announced_and_an_unanswered_ping_closes_the_connection() {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncReadExt as _;
 
     let flags = [
         "--max-concurrent-streams=77",
@@ -86,10 +78,7 @@ async fn the_stream_limit_is_announced_and_an_unanswered_ping_closes_the_connect
         "--grpc-keepalive-timeout=200ms",
     ];
     let server = TestServer::start(&flags).await;
-    let mut socket = tokio::net::TcpStream::connect(server.address)
-        .await
-        .unwrap();
-    socket.write_all(&opening(&[])).await.unwrap();
+    let mut socket = server.send_raw(&opening(&[])).await;
     let mut received = Vec::new();
     timeout(TIMEOUT, socket.read_to_end(&mut received))
         .await

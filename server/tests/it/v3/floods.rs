@@ -21,7 +21,7 @@ const WEBSOCKET: &[u8] = b"GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgr
     Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5\r\n\r\n";
 
 /// Starts a member with http and https on one port.
-fn start(scratch: &Scratch, flag: &str) -> Process {
+fn start(flag: &str) -> (Scratch, Process) {
     assert!(quorate::server::raise_files() > 4096, "raise ulimit -n");
     let flags = [
         "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
@@ -30,7 +30,7 @@ fn start(scratch: &Scratch, flag: &str) -> Process {
         "--client-memory-bytes=16MiB",
         flag,
     ];
-    Process::start(&scratch.join("data"), &flags)
+    Process::in_scratch(&flags)
 }
 
 /// Connects from `127.0.0.host`, and sends as much of `bytes` as the server takes.
@@ -83,8 +83,7 @@ fn websocket_frame(length: u64, sent: usize) -> Vec<u8> {
 /// Sends `bytes` on `count` connections, which exceeds the memory budget. Root must still be served
 /// from the same address, both on an existing connection and on new ones.
 async fn check_flood(count: usize, bytes: &[u8]) {
-    let scratch = Scratch::new();
-    let server = start(&scratch, "--max-connections=4000");
+    let (_scratch, server) = start("--max-connections=4000");
     let guest = Session::anonymous(server.address);
     let token = guest.enable_auth().await.token;
     let mut established = Client::connect(server.address).await;
@@ -101,11 +100,7 @@ async fn check_flood(count: usize, bytes: &[u8]) {
         flood.push(send_from(1, server.address, bytes).await);
     }
     any_closed(&mut flood).await;
-    guest
-        .login("root")
-        .await
-        .v2_ok("PUT", "keys/a", "value=1")
-        .await;
+    guest.assert_root_can_write().await;
     assert_eq!(put().await, 200);
     assert!(metric(server.address, DISPLACED).await > 0);
     assert!(metric(server.address, "quorate_client_memory_used_bytes").await <= BUDGET_BYTES);
@@ -138,8 +133,7 @@ async fn connections_with_unfinished_requests_are_evicted_and_root_logs_in() {
 #[tokio::test]
 #[ignore = "a flood; the `stress` gate runs it"]
 async fn a_flood_evicts_neither_other_addresses_nor_watchers() {
-    let scratch = Scratch::new();
-    let server = start(&scratch, "--max-connections=4000");
+    let (_scratch, server) = start("--max-connections=4000");
     let mut other = send_from(2, server.address, b"GET /version HT").await;
     let mut watchers = Vec::new();
     for _ in 0..200 {
@@ -165,8 +159,7 @@ async fn a_flood_evicts_neither_other_addresses_nor_watchers() {
 #[tokio::test]
 #[ignore = "a flood; the `stress` gate runs it"]
 async fn root_logs_in_while_watches_without_a_login_hold_every_connection() {
-    let scratch = Scratch::new();
-    let server = start(&scratch, "--max-connections=8");
+    let (_scratch, server) = start("--max-connections=8");
     let guest = Session::anonymous(server.address);
     guest.enable_auth().await;
     let mut streams = Vec::new();
@@ -174,18 +167,13 @@ async fn root_logs_in_while_watches_without_a_login_hold_every_connection() {
         let client = connect(server.address);
         streams.push((client.watch().await.expect("a stream"), client));
     }
-    guest
-        .login("root")
-        .await
-        .v2_ok("PUT", "keys/a", "value=1")
-        .await;
+    guest.assert_root_can_write().await;
 }
 
 #[tokio::test]
 #[ignore = "a flood; the `stress` gate runs it"]
 async fn watches_that_hold_every_connection_yield_only_to_another_address() {
-    let scratch = Scratch::new();
-    let server = start(&scratch, "--max-connections=4");
+    let (_scratch, server) = start("--max-connections=4");
     let mut watchers = Vec::new();
     for _ in 0..4 {
         let watch = b"GET /v2/keys/a?wait=true HTTP/1.1\r\nHost: x\r\n\r\n";

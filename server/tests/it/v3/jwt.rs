@@ -7,11 +7,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 
 use super::*;
-use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::files::testdata;
 use crate::support::harness::TestServer;
-use crate::support::session::Session;
+use crate::support::session::{Session, get_as};
 use crate::support::wait::eventually;
 
 const ETCD_TOKENS: &str = include_str!("../../../testdata/jwt/etcd-tokens.txt");
@@ -34,13 +33,6 @@ fn etcd_tokens() -> impl Iterator<Item = [&'static str; 3]> {
     ETCD_TOKENS
         .lines()
         .map(move |it| fields(it).expect("three fields"))
-}
-
-fn with_token(session: &Session, token: &str) -> Session {
-    Session {
-        token: token.to_owned(),
-        ..session.clone()
-    }
 }
 
 /// Signs claims with HS256 and the bytes of a file, whatever `method` says.
@@ -119,12 +111,10 @@ async fn each_method_signs_and_accepts_only_its_own_tokens_of_etcd() {
             .filter(|&[other, ..]| other != method)
             .map(|[.., token]| token);
         for valid in [&root.token, token, &format!("Bearer {token}")] {
-            with_token(&root, valid).ok("kv/put", PUT).await;
+            root.with_token(valid).ok("kv/put", PUT).await;
         }
         for invalid in Vec::from_iter(others).into_iter().chain([&*forged]) {
-            with_token(&root, invalid)
-                .fails("kv/put", PUT, INVALID)
-                .await;
+            root.with_token(invalid).fails("kv/put", PUT, INVALID).await;
         }
         server.stop().await;
     }
@@ -135,14 +125,12 @@ async fn a_public_key_only_verifies_and_is_never_a_secret() {
     let (_server, guest) = with_public_key("rsa.pub").await;
     assert_refuses_logins(&guest).await;
     let [.., token] = etcd_tokens().next().unwrap();
-    with_token(&guest, token).ok("kv/put", PUT).await;
+    guest.with_token(token).ok("kv/put", PUT).await;
     for method in ["HS256", "RS256", "none"] {
         let forged = sign(method, "rsa.pub", &claims_of(token));
         let unsigned = &forged[..=forged.rfind('.').unwrap()];
         for token in [&forged, unsigned] {
-            with_token(&guest, token)
-                .fails("kv/put", PUT, INVALID)
-                .await;
+            guest.with_token(token).fails("kv/put", PUT, INVALID).await;
         }
     }
 }
@@ -158,7 +146,7 @@ async fn a_public_key_accepts_the_logins_of_another_cluster() {
     let issuer = TestServer::start(&[&flag("RS256", "priv-key", "rsa.key")]).await;
     let token = Session::anonymous(issuer.address).enable_auth().await.token;
     let (_server, guest) = with_public_key("rsa.pub").await;
-    let root = with_token(&guest, &token);
+    let root = guest.with_token(&token);
     // The revisions of two clusters are unrelated.
     root.add_user("other", &[]).await;
     root.ok("kv/put", PUT).await;
@@ -171,7 +159,7 @@ async fn the_claims_of_another_issuer_count_as_in_etcd() {
     let issue = |name: &str, value: Value| {
         let mut claims = json!({"username": "app", "revision": revision});
         claims[name] = value;
-        with_token(&root, &sign("HS256", "secret.key", &claims))
+        root.with_token(&sign("HS256", "secret.key", &claims))
     };
     for (name, value, error) in [
         ("aud", json!(["other"]), None),
@@ -200,8 +188,7 @@ async fn the_claims_of_another_issuer_count_as_in_etcd() {
     app.fails("kv/put", PUT, OUTDATED).await;
     root.ok("kv/put", PUT).await;
     assert_eq!(watches.next().await.unwrap().events.len(), 1);
-    let create = RequestUnion::CreateRequest(watch_request("a", "", 0));
-    watches.send(create).await;
+    watches.create(watch_request("a", "", 0)).await;
     assert!(
         watches
             .next()
@@ -217,7 +204,7 @@ async fn an_old_revision_bars_only_access_to_keys() {
     let (_server, login, _) = with_secret().await;
     let [root, app] = ["root", "app"].map(|user| {
         let claims = json!({"username": user, "revision": 1});
-        with_token(&login, &sign("HS256", "secret.key", &claims))
+        login.with_token(&sign("HS256", "secret.key", &claims))
     });
     login.ok("lease/grant", r#"{"ID":1,"TTL":900}"#).await;
     login.ok("kv/put", r#"{"key":"<a>","lease":1}"#).await;
@@ -294,7 +281,7 @@ async fn enabling_and_the_first_login_keep_the_revision_and_disabling_raises_it(
         }
         let revision = auth_revision(&guest).await;
         let claims = json!({"username": "root", "revision": revision});
-        let issued = with_token(&guest, &sign("HS256", "secret.key", &claims));
+        let issued = guest.with_token(&sign("HS256", "secret.key", &claims));
         if api == "v3" {
             guest.ok("auth/enable", "{}").await;
         }
@@ -327,7 +314,7 @@ async fn tokens_of_an_old_key_lock_out_no_valid_ones() {
     let (_server, root, app) = with_secret().await;
     let issue = |file, number: u32| {
         let claims = json!({"username": "root", "revision": 1000, "jti": number});
-        with_token(&root, &sign("HS256", file, &claims))
+        root.with_token(&sign("HS256", file, &claims))
     };
     let client = async |number| {
         issue("rsa.pub", number).fails("kv/put", PUT, INVALID).await;
@@ -335,12 +322,8 @@ async fn tokens_of_an_old_key_lock_out_no_valid_ones() {
         if number % 2 == 0 {
             valid.ok("kv/put", PUT).await;
         } else {
-            let (mut client, token) = (Client::connect(root.address).await, &*valid.token);
-            let headers = [("Authorization", token)];
-            assert_eq!(
-                client.open_with("/admin/status", &headers).await.status,
-                200
-            );
+            let response = get_as(root.address, "/admin/status", &valid.token).await;
+            assert_eq!(response.status, 200);
         }
     };
     futures_util::future::join_all((0..48).map(client)).await;
@@ -357,14 +340,14 @@ async fn jwts_are_issued_only_once_every_member_can_read_them() {
     cluster.leader().await;
     let [first, second] = [0, 1].map(|index| Session::anonymous(cluster.addresses()[index]));
     let old = first.enable_auth().await;
-    with_token(&second, &old.token).ok("kv/put", PUT).await;
+    second.with_token(&old.token).ok("kv/put", PUT).await;
 
     cluster.stop(1).await;
     cluster.run_with(1, &[&flag("ES256", "pub-key", "p256.pub")]);
     cluster.leader().await;
     let is_jwt = async || first.login("root").await.token.starts_with("eyJ");
     eventually("logins return JWTs", is_jwt).await;
-    let logins = [old.token, first.login("root").await.token].map(|it| with_token(&second, &it));
+    let logins = [old.token, first.login("root").await.token].map(|it| second.with_token(&it));
     for login in &logins {
         login.ok("kv/put", PUT).await;
     }

@@ -3,12 +3,10 @@
 use futures_util::{TryStreamExt as _, stream};
 
 use super::*;
-use crate::support::harness::TestServer;
 
 #[tokio::test]
 async fn pages_stay_at_their_revision_until_it_is_compacted() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&[]).await;
     for (key, revision) in [("a", 2), ("b", 3), ("c", 4), ("b", 5), ("d", 6)] {
         assert_eq!(put(&client, key, &revision.to_string()).await, revision);
     }
@@ -27,22 +25,13 @@ async fn pages_stay_at_their_revision_until_it_is_compacted() {
     assert_eq!(old.kvs[0].value, "3");
     compact(&client, 5, true).await;
     assert_eq!(page(5).await.unwrap().kvs[0].version, 2);
-    assert_fails(
-        page(4).await,
-        Code::OutOfRange,
-        "mvcc: required revision has been compacted",
-    );
-    assert_fails(
-        page(7).await,
-        Code::OutOfRange,
-        "mvcc: required revision is a future revision",
-    );
+    assert_fails(page(4).await, errors::COMPACTED);
+    assert_fails(page(7).await, errors::FUTURE_REVISION);
 }
 
 #[tokio::test]
 async fn a_streamed_range_adds_up_to_the_range_at_its_start() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&[]).await;
     let open = |request: pb::RangeRequest| {
         let requests = stream::iter([request]);
         client.streaming::<_, pb::RangeStreamResponse>("/etcdserverpb.KV/RangeStream", requests)
@@ -84,93 +73,53 @@ async fn a_streamed_range_adds_up_to_the_range_at_its_start() {
         revision: 2,
         ..range_request("k", "l")
     };
-    assert_fails(
-        open(compacted).await,
-        Code::OutOfRange,
-        "mvcc: required revision has been compacted",
-    );
+    assert_fails(open(compacted).await, errors::COMPACTED);
 }
 
 #[tokio::test]
 async fn invalid_requests_get_etcds_errors_and_change_nothing() {
-    let server = TestServer::start(&["--max-txn-ops=2", "--max-request-bytes=4096"]).await;
-    let client = connect(server.address);
+    let (_server, client) =
+        start_with_client(&["--max-txn-ops=2", "--max-request-bytes=4096"]).await;
     let puts = |keys: &[&str]| client.txn(txn_request(keys.iter().map(|key| put_op(key, ""))));
-    assert_fails(
-        puts(&[""]).await,
-        Code::InvalidArgument,
-        "key is not provided",
-    );
-    assert_fails(
-        puts(&["a", "a"]).await,
-        Code::InvalidArgument,
-        "duplicate key given in txn request",
-    );
-    assert_fails(
-        puts(&["a", "b", "c"]).await,
-        Code::InvalidArgument,
-        "too many operations in txn request",
-    );
+    assert_fails(puts(&[""]).await, errors::EMPTY_KEY);
+    assert_fails(puts(&["a", "a"]).await, errors::DUPLICATE_KEY);
+    assert_fails(puts(&["a", "b", "c"]).await, errors::TOO_MANY_OPS);
     let unsorted = pb::RangeRequest {
         sort_target: 9,
         ..range_request("a", "")
     };
-    assert_fails(
-        client.range(unsorted).await,
-        Code::InvalidArgument,
-        "invalid sort option",
-    );
+    assert_fails(client.range(unsorted).await, errors::INVALID_SORT);
     let sized = |size| client.put(put_request("a", &"x".repeat(size)));
-    assert_fails(
-        sized(4096).await,
-        Code::InvalidArgument,
-        "request is too large",
-    );
+    assert_fails(sized(4096).await, errors::TOO_LARGE);
     for size in [600 << 10, 3 << 20] {
-        assert_eq!(
-            sized(size).await.unwrap_err().code(),
-            Code::ResourceExhausted
-        );
+        assert_code(sized(size).await, Code::ResourceExhausted);
     }
     for depth in [40, 60] {
         let nest = |inner, _| op(pb::request_op::Request::RequestTxn(txn_request([inner])));
         let nested = txn_request([(0..depth).fold(put_op("a", ""), nest)]);
-        assert_eq!(
-            client.txn(nested).await.unwrap_err().code(),
-            Code::InvalidArgument
-        );
+        assert_code(client.txn(nested).await, Code::InvalidArgument);
     }
     assert_eq!(puts(&["a", "b"]).await.unwrap().header.unwrap().revision, 2);
 }
 
 #[tokio::test]
 async fn responses_have_no_size_limit_but_the_store_has_a_quota() {
-    let server = TestServer::start(&["--quota-backend-bytes=6MiB"]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&["--quota-backend-bytes=6MiB"]).await;
     let value = "x".repeat(1 << 20);
     for key in ["a", "b", "c", "d", "e"] {
         put(&client, key, &value).await;
     }
     let kvs = client.range(range_request("\0", "\0")).await.unwrap().kvs;
     assert_eq!(kvs.iter().filter(|kv| kv.value == value).count(), 5);
-    assert_fails(
-        client.put(put_request("f", &value)).await,
-        Code::ResourceExhausted,
-        "mvcc: database space exceeded",
-    );
+    assert_fails(client.put(put_request("f", &value)).await, errors::NO_SPACE);
 }
 
 #[tokio::test]
 async fn a_lease_is_renewed_in_request_order_and_revoked_with_its_keys() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&[]).await;
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
     client.lease_grant(grant).await.unwrap();
-    assert_fails(
-        client.lease_grant(grant).await,
-        Code::FailedPrecondition,
-        "lease already exists",
-    );
+    assert_fails(client.lease_grant(grant).await, errors::LEASE_EXISTS);
     for key in ["a", "b"] {
         put_leased(&client, key.as_bytes(), b"", 7).await;
     }

@@ -23,10 +23,7 @@ impl Queue {
         };
         let mut calls = Vec::new();
         for lease in 1..=N {
-            queue
-                .session
-                .ok("lease/grant", json!({"ID": lease, "TTL": 900}))
-                .await;
+            queue.session.grant(lease as u64, 900).await;
             calls.push(
                 queue
                     .session
@@ -48,11 +45,6 @@ impl Queue {
 async fn expect_response(call: &mut Client, text: &str) {
     let body = call.answer(true).await.body;
     assert!(body.contains(text), "{text} is not in {body}");
-}
-
-async fn expect_message(stream: &mut Client, text: &str) {
-    let message = stream.piece().await.expect("a message");
-    assert!(message.contains(&b64(text)), "{text} is not in {message}");
 }
 
 #[tokio::test]
@@ -78,7 +70,7 @@ async fn an_observer_sees_only_leaders_and_their_proclamations() {
     let session = &queue.session;
     let mut observer = session.send("election/observe", r#"{"name":"<q>"}"#).await;
     observer.head().await;
-    expect_message(&mut observer, "q/1").await;
+    observer.expect_piece(&b64("q/1")).await;
 
     let leader = json!({"key": "<q/1>", "rev": 2, "lease": 1});
     session.ok("kv/put", r#"{"key":"<q/2>","lease":2}"#).await;
@@ -94,7 +86,7 @@ async fn an_observer_sees_only_leaders_and_their_proclamations() {
         .ok("election/resign", json!({"leader": leader}))
         .await;
     for expected in ["one", "two", "q/2"] {
-        expect_message(&mut observer, expected).await;
+        observer.expect_piece(&b64(expected)).await;
     }
     expect_response(&mut second, &b64("q/2")).await;
 
@@ -102,7 +94,7 @@ async fn an_observer_sees_only_leaders_and_their_proclamations() {
     let third = session
         .ok("election/campaign", r#"{"name":"<q>","value":"<three>"}"#)
         .await;
-    expect_message(&mut observer, "three").await;
+    observer.expect_piece(&b64("three")).await;
     let lease = session
         .ok("lease/timetolive", json!({"ID": third["leader"]["lease"]}))
         .await;

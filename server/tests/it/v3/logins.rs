@@ -55,21 +55,16 @@ async fn use_extends_a_simple_token_and_an_expired_one_starts_nothing_on_open_st
     put(&renewer, "a", "1").await;
     for client in [&fixed, &idle] {
         let result = client.range(range_request("a", "")).await;
-        assert_fails(result, Code::Unauthenticated, "invalid auth token");
+        assert_fails(result, errors::INVALID_TOKEN);
     }
 
     assert_eq!(watches.next().await.unwrap().events.len(), 1);
-    let create = RequestUnion::CreateRequest(watch_request("b", "", 0));
-    watches.send(create).await;
+    watches.create(watch_request("b", "", 0)).await;
     let rejection = watches.next().await.unwrap();
     assert!(rejection.canceled, "{rejection:?}");
     assert!(rejection.cancel_reason.ends_with("invalid auth token"));
     idle_renewals.send(renewal).await.unwrap();
-    assert_fails(
-        idle_responses.message().await,
-        Code::Unauthenticated,
-        "invalid auth token",
-    );
+    assert_fails(idle_responses.message().await, errors::INVALID_TOKEN);
 }
 
 #[tokio::test]
@@ -106,7 +101,7 @@ async fn a_trusted_certificate_without_a_user_may_only_observe_and_use_empty_lea
         }
         // `etcdctl endpoint health` accepts exactly this error.
         let read = client.range(range_request("health", "")).await;
-        assert_fails(read, Code::PermissionDenied, "permission denied");
+        assert_fails(read, errors::PERMISSION_DENIED);
         for path in [
             "/etcdserverpb.Auth/AuthDisable",
             "/etcdserverpb.Maintenance/HashKV",
@@ -118,7 +113,7 @@ async fn a_trusted_certificate_without_a_user_may_only_observe_and_use_empty_lea
             ..Default::default()
         };
         let disarmed = client.unary::<_, ()>(served[0], disarm).await;
-        assert_fails(disarmed, Code::PermissionDenied, "permission denied");
+        assert_fails(disarmed, errors::PERMISSION_DENIED);
     }
     for path in served {
         let anonymous = list(&connect(server.address), path).await;
@@ -158,8 +153,7 @@ async fn without_v2_the_member_list_needs_a_login() {
 /// Starts the members that are down, and waits for a write.
 async fn start_and_write(cluster: &mut Cluster, members: &[usize], root: &Session) {
     for &member in members {
-        cluster.run(member);
-        cluster.wait_until_serving(member).await;
+        cluster.run_until_serving(member).await;
     }
     let write = async || {
         let put = r#"{"key":"</secret>","value":"<1>"}"#;

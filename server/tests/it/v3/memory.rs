@@ -21,6 +21,11 @@ async fn used_bytes(server: &TestServer) -> u64 {
     metric(server.address, "quorate_client_memory_used_bytes").await
 }
 
+async fn wait_for_release(server: &TestServer) {
+    let is_released = async || used_bytes(server).await < MIB;
+    eventually("memory is released", is_released).await;
+}
+
 fn connect_as(session: &Session) -> GrpcClient {
     let client = connect(session.address).with_metadata("token", &session.token);
     client.expect("a valid token")
@@ -48,9 +53,7 @@ async fn with_users() -> (TestServer, [Session; 3]) {
 async fn watch_until_rejected(client: &GrpcClient, key: &str) -> (Watches, usize) {
     let mut watches = Watches::open(client, watch_request("a", "", 0)).await;
     for accepted in 1.. {
-        watches
-            .send(RequestUnion::CreateRequest(watch_request(key, "", 0)))
-            .await;
+        watches.create(watch_request(key, "", 0)).await;
         let response = watches.next().await.expect("a response");
         if response.canceled {
             assert!(
@@ -124,10 +127,7 @@ async fn one_users_watches_leave_memory_for_others_and_still_get_events() {
         assert_eq!(first.next().await.unwrap().events.len(), 1);
     }
     drop((first, second));
-    eventually("memory is released", async || {
-        used_bytes(&server).await < MIB
-    })
-    .await;
+    wait_for_release(&server).await;
 }
 
 #[tokio::test]
@@ -144,18 +144,10 @@ async fn idle_streams_without_a_login_leave_memory_for_logins_probes_and_keepali
     let limit = refusal.metadata().get("quorate-limit");
     assert_eq!(limit.unwrap(), "client-memory");
     // `GrpcClient` declares that it resumes its streams, so the code is one that it retries.
-    assert_fails(
-        Err::<(), _>(refusal),
-        Code::Unavailable,
-        "too many requests",
-    );
+    assert_fails(Err::<(), _>(refusal), errors::TOO_MANY_STREAMS);
 
     assert_eq!(server.get("/readyz").await.status, 200);
-    other
-        .login("root")
-        .await
-        .v2_ok("PUT", "keys/a", "value=1")
-        .await;
+    other.assert_root_can_write().await;
     let lease = other.ok("lease/grant", r#"{"TTL":60}"#).await;
     let renewed = other
         .ok("lease/keepalive", json!({"ID": lease["ID"]}))
@@ -183,10 +175,7 @@ async fn v2_watches_and_bodies_count_against_the_same_budget() {
     );
     assert_eq!(server.put("/v2/keys/b", "value=1").await.status, 200);
     drop((watchers, held));
-    eventually("memory is released", async || {
-        used_bytes(&server).await < MIB
-    })
-    .await;
+    wait_for_release(&server).await;
 }
 
 #[tokio::test]
@@ -197,9 +186,7 @@ async fn an_unread_stream_queues_little_and_then_gets_every_event() {
     let server = TestServer::start(&[]).await;
     let mut watches = Watches::open(&connect(server.address), watch_request("a", "", 0)).await;
     for _ in 1..WATCHES {
-        watches
-            .send(RequestUnion::CreateRequest(watch_request("a", "", 0)))
-            .await;
+        watches.create(watch_request("a", "", 0)).await;
         assert!(watches.next().await.unwrap().created);
     }
     let (writer, value) = (connect(server.address), "x".repeat(200));
@@ -269,8 +256,7 @@ async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
         kvs.extend(part.range_response.unwrap().kvs);
     }
     assert!(kvs.len() == 48 && kvs.iter().all(|kv| kv.value == value));
-    let is_released = async || used_bytes(&server).await < MIB;
-    eventually("memory is released", is_released).await;
+    wait_for_release(&server).await;
 
     let unread = range_stream(&reader).await;
     writer.txn(overwrite(48)).await.unwrap();
@@ -278,7 +264,7 @@ async fn an_unread_range_stream_is_charged_and_ends_beyond_the_budget() {
         async || metric(server.address, "quorate_client_memory_evictions_total").await == 1;
     eventually("the stream is ended", is_evicted).await;
     assert!(unread.try_collect::<Vec<_>>().await.is_err());
-    eventually("memory is released", is_released).await;
+    wait_for_release(&server).await;
 }
 
 #[tokio::test]
@@ -337,21 +323,14 @@ async fn a_large_request_needs_a_login_and_memory_before_it_is_decoded() {
             .unary::<_, ()>("/etcdserverpb.KV/Txn", malformed())
             .await
     };
-    assert_fails(
-        call(connect(server.address)).await,
-        Code::InvalidArgument,
-        "user name is empty",
-    );
+    assert_fails(call(connect(server.address)).await, errors::EMPTY_USER);
     let status = call(connect_as(&user)).await.unwrap_err();
     assert!(
         status.message().starts_with("grpc: failed to decode"),
         "{status}"
     );
 
-    let reads = txn_request(repeat_n(
-        op(Request::RequestRange(range_request("a", ""))),
-        40,
-    ));
+    let reads = txn_request(repeat_n(range_op("a", ""), 40));
     let client = connect_as(&user);
     assert_eq!(
         client
@@ -364,15 +343,13 @@ async fn a_large_request_needs_a_login_and_memory_before_it_is_decoded() {
     );
     assert_fails(
         client.txn(nest(nest(reads, 40), 40)).await,
-        Code::ResourceExhausted,
-        "too many requests",
+        errors::TOO_MANY_REQUESTS,
     );
 }
 
 #[tokio::test]
 async fn abandoned_reads_release_their_slots() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&[]).await;
     for batch in 0..200 {
         let puts = (0..100).map(|number| put_op(&format!("a{batch}-{number}"), ""));
         client.txn(txn_request(puts)).await.unwrap();
@@ -398,8 +375,7 @@ async fn abandoned_reads_release_their_slots() {
 
 #[tokio::test]
 async fn concurrent_role_changes_write_one_entry_each() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&[]).await;
     let applied = async || {
         let status = client.unary::<_, pb::StatusResponse>("/etcdserverpb.Maintenance/Status", ());
         status.await.unwrap().raft_applied_index
@@ -411,8 +387,7 @@ async fn concurrent_role_changes_write_one_entry_each() {
 
 #[tokio::test]
 async fn writes_succeed_while_roles_keep_changing() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&[]).await;
 
     let puts = async {
         loop {
@@ -427,8 +402,7 @@ async fn writes_succeed_while_roles_keep_changing() {
 
 #[tokio::test]
 async fn concurrent_contenders_get_the_lock_one_by_one_in_order() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&[]).await;
     let lock = || {
         let request = pb::LockRequest {
             name: bytes("a"),

@@ -38,4 +38,5 @@ use tonic::{Code, Streaming};
 
 use crate::support::client::Client;
 use crate::support::cluster::TIMEOUT;
+use crate::support::errors;
 use crate::support::v3::*;

@@ -68,11 +68,7 @@ async fn the_quota_alert_and_the_health_check_follow_the_quota() {
             refusal => break refusal,
         }
     };
-    assert_fails(
-        refusal,
-        Code::ResourceExhausted,
-        "mvcc: database space exceeded",
-    );
+    assert_fails(refusal, errors::NO_SPACE);
     let (_, status) = post(server.address, "maintenance/status", &[], json!({})).await;
     assert_eq!(status["dbSizeQuota"], "1000000");
     assert_eq!(status["storageVersion"], "3.7.0");
@@ -91,13 +87,7 @@ async fn the_quota_alert_and_the_health_check_follow_the_quota() {
     }
     let excluded = server.get("/health?exclude=NOSPACE").await;
     assert_eq!(excluded.status, 200);
-    post(
-        server.address,
-        "kv/deleterange",
-        &[],
-        json!({"key": b64("0")}),
-    )
-    .await;
+    delete(&client, "0", "").await;
     assert_eq!(server.get("/health").await.status, 200);
 }
 
@@ -106,9 +96,7 @@ async fn leases_clients_and_versions_are_counted_under_etcds_names() {
     let server = TestServer::start(&[]).await;
     let session = Session::anonymous(server.address);
     for (id, ttl) in [(1, 600), (2, 600), (3, 1)] {
-        session
-            .ok("lease/grant", json!({"ID": id, "TTL": ttl}))
-            .await;
+        session.grant(id, ttl).await;
     }
     for id in [1, 9] {
         session.ok("lease/keepalive", json!({"ID": id})).await;
@@ -122,40 +110,20 @@ async fn leases_clients_and_versions_are_counted_under_etcds_names() {
     wait_for_metric(&server, expired, |count| count == 1.0).await;
 
     let metrics = metrics(&server).await;
-    let calls = "etcd_server_client_requests_total";
-    let timed = "etcd_server_request_duration_seconds_count";
-    for (name, labels, expected) in [
-        ("etcd_debugging_lease_granted_total", &[][..], 3.0),
-        ("etcd_debugging_lease_renewed_total", &[], 1.0),
-        ("etcd_debugging_mvcc_current_revision", &[], 1.0),
-        ("etcd_debugging_lease_revoked_total", &[], 2.0),
-        (
-            calls,
-            &[("client_api_version", "3.5"), ("type", "unary")],
-            1.0,
-        ),
-        (
-            calls,
-            &[("client_api_version", "unknown"), ("type", "unary")],
-            5.0,
-        ),
-        (calls, &[("type", "stream")], 2.0),
-        (timed, &[("success", "true"), ("type", "LeaseGrant")], 3.0),
-        (timed, &[("success", "true"), ("type", "Range")], 2.0),
-        (
-            "etcd_server_range_duration_seconds_count",
-            &[("success", "true")],
-            2.0,
-        ),
-        ("etcd_server_version", &[("server_version", "3.7.1")], 1.0),
-        ("etcd_cluster_version", &[("cluster_version", "3.7")], 1.0),
-    ] {
-        assert_eq!(
-            metrics.values(name, labels),
-            [expected],
-            "{name} {labels:?}"
-        );
-    }
+    metrics.assert_samples(&[
+        "etcd_debugging_lease_granted_total 3",
+        "etcd_debugging_lease_renewed_total 1",
+        "etcd_debugging_mvcc_current_revision 1",
+        "etcd_debugging_lease_revoked_total 2",
+        r#"etcd_server_client_requests_total{client_api_version="3.5",type="unary"} 1"#,
+        r#"etcd_server_client_requests_total{client_api_version="unknown",type="unary"} 5"#,
+        r#"etcd_server_client_requests_total{type="stream"} 2"#,
+        r#"etcd_server_request_duration_seconds_count{success="true",type="LeaseGrant"} 3"#,
+        r#"etcd_server_request_duration_seconds_count{success="true",type="Range"} 2"#,
+        r#"etcd_server_range_duration_seconds_count{success="true"} 2"#,
+        r#"etcd_server_version{server_version="3.7.1"} 1"#,
+        r#"etcd_cluster_version{cluster_version="3.7"} 1"#,
+    ]);
     let commits = metrics.values("etcd_disk_backend_commit_duration_seconds_count", &[]);
     assert!(commits[0] > 0.0);
     for name in [
@@ -191,9 +159,7 @@ async fn an_empty_store_has_a_hash_and_leases_are_listed_by_expiry() {
         assert!(session.ok(path, "{}").await["hash"].as_u64() > Some(0));
     }
     for (id, ttl) in [(1, 9000), (2, 1000), (3, 5000)] {
-        session
-            .ok("lease/grant", json!({"ID": id, "TTL": ttl}))
-            .await;
+        session.grant(id, ttl).await;
     }
     let leases = session.ok("lease/leases", "{}").await["leases"].take();
     assert_eq!(leases, json!([{"ID": "2"}, {"ID": "3"}, {"ID": "1"}]));
@@ -229,13 +195,13 @@ async fn a_removed_member_logs_etcds_phrases_and_creates_no_files() {
         status != 503
     };
     cluster.eventually("the member is removed", remove).await;
-    assert_eq!(cluster.wait_for_exit(2).await, Some(0));
+    cluster.expect_exit(2, 0).await;
     let after = files(cluster.data_dir(2));
     assert_eq!(&after - &before, BTreeSet::new());
 
     let removed = "the member has been permanently removed from the cluster";
     assert_eq!(cluster.log(2).matches(removed).count(), 1);
     cluster.run(2);
-    assert_eq!(cluster.wait_for_exit(2).await, Some(0));
+    cluster.expect_exit(2, 0).await;
     assert_eq!(cluster.log(2).matches(removed).count(), 2);
 }

@@ -39,7 +39,7 @@ async fn listing_leases_needs_read_permission_on_all_their_keys() {
     root.add_user("a", &[["READ", "/r/", "/r0"], ["WRITE", "/w/", "/w0"]])
         .await;
     let user = root.login("a").await;
-    root.ok("lease/grant", json!({"ID": 1, "TTL": 900})).await;
+    root.grant(1, 900).await;
     assert_eq!(user.ok("lease/leases", "{}").await["leases"][0]["ID"], "1");
     root.ok("kv/put", json!({"key": "</r/1>", "lease": 1}))
         .await;

@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 
 use super::*;
 use crate::support::http2::{
-    ACK, DATA, END_HEADERS, GOAWAY, HEADERS, PING, SETTINGS, frame, opening,
+    ACK, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, SETTINGS, frame, opening,
 };
 
 /// The HEADERS frame that starts a call of `method`, such as `KV/Range`.
@@ -51,9 +51,7 @@ impl Connection {
         let mut this = Self(BufReader::new(
             TcpStream::connect(address).await.expect("a server"),
         ));
-        let request = pb::WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(watch_request("a", "", 0))),
-        };
+        let request = create_message(watch_request("a", "", 0));
         this.send(&opening(&[])).await;
         this.wait_for(SETTINGS, 0).await;
         this.send(&frame(SETTINGS, ACK, 0, &[])).await;
@@ -66,6 +64,12 @@ impl Connection {
     pub(super) async fn send(&mut self, bytes: &[u8]) {
         let sent = timeout(TIMEOUT, self.0.write_all(bytes)).await;
         sent.expect("a timely write").expect("an open connection");
+    }
+
+    pub(super) async fn call(&mut self, stream: u32, method: &str, request: &impl Message) {
+        let head = begin_call(stream, method);
+        let frames = [head, message(stream, END_STREAM, request)];
+        self.send(&frames.concat()).await;
     }
 
     /// Skips frames until one of this type arrives on `stream`. Fails on an unexpected GOAWAY.

@@ -1,13 +1,13 @@
 //! Tests of the security events in the server's log, and of the audit log.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorate_harness::Signal;
 
 use super::*;
 use crate::support::harness::Scratch;
 use crate::support::process::{Process, check_refused};
-use crate::support::session::Session;
+use crate::support::session::{Session, get_as};
 
 const VALUE: &str = "confidential";
 
@@ -43,8 +43,7 @@ fn assert_logged(lines: &[Value], [user, action, outcome, detail]: [&str; 4]) {
 
 #[tokio::test]
 async fn security_and_administrative_events_of_all_apis_are_logged() {
-    let scratch = Scratch::new();
-    let server = Process::start(&scratch.join("data"), &[]);
+    let (_scratch, server) = Process::in_scratch(&[]);
     let guest = Session::anonymous(server.address);
     let root = guest.enable_auth().await;
     root.add_user("alice", &[["READ", "/a", ""]]).await;
@@ -70,8 +69,7 @@ async fn security_and_administrative_events_of_all_apis_are_logged() {
         let mut client = Client::connect(server.address).await;
         client.open_with("/admin/backup", &headers).await;
         for target in EXPORTS {
-            let mut client = Client::connect(server.address).await;
-            client.ask_with("GET", target, &headers, "").await;
+            get_as(server.address, target, &session.token).await;
         }
     }
     let grant = json!({"user": "alice", "role": "root"});
@@ -125,9 +123,7 @@ async fn security_and_administrative_events_of_all_apis_are_logged() {
 
 #[tokio::test]
 async fn a_flood_of_denials_neither_fills_the_log_nor_hides_changes_nor_forges_lines() {
-    let scratch = Scratch::new();
-    let path = scratch.join("audit");
-    let server = start_audited(&scratch, &path, &[]);
+    let (_scratch, path, server) = start_audited(&[]);
     let guest = Session::anonymous(server.address);
     let root = guest.enable_auth().await;
     let name = format!("x\n{{\"message\":\"forged\"}}{}", "x".repeat(50_000));
@@ -172,8 +168,8 @@ async fn the_audit_log_records_writes_without_values() {
     root.v2("GET", "keys/read", "").await;
     root.v2_ok("PUT", "keys/b", &format!("value={VALUE}")).await;
     root.v2("DELETE", "keys/missing", "").await;
-    root.ok("lease/grant", json!({"ID": 7, "TTL": 600})).await;
-    root.ok("lease/grant", json!({"ID": 8, "TTL": 600})).await;
+    root.grant(7, 600).await;
+    root.grant(8, 600).await;
     let campaign = json!({"name": b64("/e"), "lease": 7, "value": b64(VALUE)});
     root.ok("election/campaign", campaign).await;
 
@@ -206,17 +202,17 @@ async fn the_audit_log_records_writes_without_values() {
     }
 }
 
-fn start_audited(scratch: &Scratch, path: &Path, flags: &[&str]) -> Process {
+fn start_audited(flags: &[&str]) -> (Scratch, PathBuf, Process) {
+    let scratch = Scratch::new();
+    let path = scratch.join("audit");
     let flag = format!("--audit-log-file={}", path.display());
-    Process::start(&scratch.join("data"), &[&[&*flag], flags].concat())
+    let server = Process::start(&scratch.join("data"), &[&[&*flag], flags].concat());
+    (scratch, path, server)
 }
 
 fn records(path: &Path, action: &str) -> Vec<Value> {
-    let (text, field) = (
-        std::fs::read_to_string(path).expect("the audit log"),
-        json!(action),
-    );
-    let start = format!("{{\"action\":{field},");
+    let text = std::fs::read_to_string(path).expect("the audit log");
+    let start = format!(r#"{{"action":"{action}","#);
     let lines = text.lines().filter(|line| line.starts_with(&start));
     lines
         .map(|it| serde_json::from_str(it).expect("a JSON record"))
@@ -239,9 +235,7 @@ fn put_operation(key_bytes: usize) -> pb::RequestOp {
 
 #[tokio::test]
 async fn every_download_of_the_log_is_audited() {
-    let scratch = Scratch::new();
-    let path = scratch.join("audit");
-    let server = start_audited(&scratch, &path, &[]);
+    let (_scratch, path, server) = start_audited(&[]);
     let mut client = Client::connect(server.address).await;
     assert_eq!(client.put("/admin/log", "").await.status, 200);
     let probe = client.open_with("/admin/log?after=0-0-0", &[]).await;
@@ -262,9 +256,7 @@ async fn every_download_of_the_log_is_audited() {
 #[tokio::test]
 #[ignore = "a flood; the `stress` gate runs it"]
 async fn refused_anonymous_requests_cost_little_disk_space_and_memory() {
-    let scratch = Scratch::new();
-    let path = scratch.join("audit");
-    let server = start_audited(&scratch, &path, &["--client-memory-bytes=64MiB"]);
+    let (_scratch, path, server) = start_audited(&["--client-memory-bytes=64MiB"]);
     let client = connect(server.address);
     let txn = pb::TxnRequest {
         compare: Vec::new(),
@@ -303,10 +295,8 @@ async fn refused_anonymous_requests_cost_little_disk_space_and_memory() {
 
 #[tokio::test]
 async fn a_write_of_any_size_is_audited_with_all_its_keys() {
-    let scratch = Scratch::new();
-    let path = scratch.join("audit");
     let flags = ["--max-request-bytes=8388608", "--max-txn-ops=2000"];
-    let server = start_audited(&scratch, &path, &flags);
+    let (_scratch, path, server) = start_audited(&flags);
     let client = connect(server.address);
     let puts = (1101..=2900).map(put_operation);
     client.txn(txn_request(puts)).await.expect("a transaction");
@@ -325,7 +315,8 @@ async fn writes_are_refused_rather_than_applied_without_a_record() {
     let (directory, away) = (scratch.join("logs"), scratch.join("away"));
     std::fs::create_dir(&directory).unwrap();
     let path = directory.join("audit");
-    let server = start_audited(&scratch, &path, &[]);
+    let flag = format!("--audit-log-file={}", path.display());
+    let server = Process::start(&scratch.join("data"), &[&flag]);
     let (client, guest) = (connect(server.address), Session::anonymous(server.address));
     std::fs::rename(&directory, &away).unwrap();
     let mut applied = 0;

@@ -14,22 +14,14 @@ use crate::support::http2;
 
 #[tokio::test]
 async fn health_is_served_unknown_methods_are_refused_and_calls_are_counted() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (server, client) = start_with_client(&[]).await;
     let call = |path| client.unary::<(), pb::HealthCheckResponse>(path, ());
     assert_eq!(
         call("/grpc.health.v1.Health/Check").await.unwrap().status,
         1
     );
-    assert_eq!(
-        call("/etcdserverpb.KV/Unknown").await.unwrap_err().code(),
-        Code::Unimplemented
-    );
-    assert_fails(
-        call("/etcdserverpb.KV/Put").await,
-        Code::InvalidArgument,
-        "key is not provided",
-    );
+    assert_code(call("/etcdserverpb.KV/Unknown").await, Code::Unimplemented);
+    assert_fails(call("/etcdserverpb.KV/Put").await, errors::EMPTY_KEY);
     put(&client, "a", "").await;
     let _watches = Watches::open(&client, watch_request("a", "", 0)).await;
     let metrics = server.get("/metrics").await.body;
@@ -56,8 +48,8 @@ async fn without_a_leader_only_streams_that_require_one_end() {
     let mut required = Watches::open(&strict, watch_request("a", "", 0)).await;
     let mut plain = Watches::open(&client, watch_request("a", "", 0)).await;
     cluster.kill(1);
-    assert_fails(required.next().await, Code::Unavailable, "no leader");
-    assert_fails(strict.watch().await, Code::Unavailable, "no leader");
+    assert_fails(required.next().await, errors::NO_LEADER);
+    assert_fails(strict.watch().await, errors::NO_LEADER);
 
     let local = pb::RangeRequest {
         serializable: true,
@@ -66,13 +58,10 @@ async fn without_a_leader_only_streams_that_require_one_end() {
     assert_eq!(client.range(local).await.unwrap().count, 1);
     let with_timeout = client.with_metadata("grpc-timeout", "20m").unwrap();
     let (_requests, mut responses) = with_timeout.watch().await.unwrap();
-    assert_eq!(
-        responses.message().await.unwrap_err().code(),
-        Code::DeadlineExceeded
-    );
+    assert_code(responses.message().await, Code::DeadlineExceeded);
 
     cluster.shut_down(0).await;
-    assert_fails(plain.next().await, Code::Unavailable, "server stopped");
+    assert_fails(plain.next().await, errors::SERVER_STOPPED);
 }
 
 /// Sends each message in its own HTTP/2 frame, as Go does, on a new connection.
@@ -110,8 +99,7 @@ async fn a_burst_of_small_frames_keeps_the_connection() {
 
 #[tokio::test]
 async fn streams_whose_incomplete_messages_exceed_the_budget_are_ended() {
-    let server = TestServer::start(&["--client-memory-bytes=16MiB"]).await;
-    let client = connect(server.address);
+    let (server, client) = start_with_client(&["--client-memory-bytes=16MiB"]).await;
     put(&client, "a", "1").await;
     let mut sender = http2::connect(server.address).await;
     // All streams are admitted before any of them sends data.

@@ -82,8 +82,7 @@ async fn a_stalled_reader_misses_nothing_and_progress_follows_its_events() {
 
 #[tokio::test]
 async fn headers_have_the_stores_revision_until_a_watch_has_caught_up() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&[]).await;
     for _ in 2..=9 {
         put(&client, "a", &"x".repeat(200 << 10)).await;
     }
@@ -117,8 +116,7 @@ async fn only_watches_that_ask_get_periodic_progress() {
 
 #[tokio::test]
 async fn a_revision_is_split_only_on_request() {
-    let server = TestServer::start(&["--max-request-bytes=100000"]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&["--max-request-bytes=100000"]).await;
     let keys = ["a", "b", "c", "d", "e"];
     for key in keys {
         put(&client, key, &"x".repeat(40_000)).await;
@@ -147,8 +145,7 @@ async fn a_revision_is_split_only_on_request() {
 
 #[tokio::test]
 async fn a_compacted_watch_is_created_and_then_canceled() {
-    let server = TestServer::start(&[]).await;
-    let client = connect(server.address);
+    let (_server, client) = start_with_client(&[]).await;
     put(&client, "a", "1").await;
     let revision = put(&client, "a", "2").await;
     compact(&client, revision, false).await;

@@ -90,13 +90,7 @@ async fn streams_and_unary_calls_have_one_frame_per_message() {
     let event = watch.next().await["result"]["events"][0].take();
     assert_eq!(event["kv"]["value"], b64("1"));
 
-    post(
-        server.address,
-        "lease/grant",
-        &[],
-        json!({"ID": 7, "TTL": 600}),
-    )
-    .await;
+    Session::anonymous(server.address).grant(7, 600).await;
     let mut keepalive = open("lease/keepalive").await;
     for _ in 0..2 {
         assert_eq!(keepalive.call(r#"{"ID":7}"#).await["result"]["TTL"], "600");

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::{SHORT_LOG, extract, fails, objects, put, succeeds, timelines};
+use super::{SHORT_LOG, extract, extract_at, fails, objects, put, succeeds, timelines};
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
 use crate::support::files::testdata;
@@ -22,8 +22,7 @@ pub(super) fn field(path: &Path, position: usize) -> &str {
 #[tokio::test]
 async fn a_damaged_object_is_named_with_the_latest_point_before_it() {
     let cluster = Cluster::start(1, &[]).await;
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     let revisions = ["a", "b", "c", "d"].map(|value| {
         let revision = put(&cluster.addresses(), "key", value);
         runner.catch_up();
@@ -44,8 +43,7 @@ async fn a_damaged_object_is_named_with_the_latest_point_before_it() {
             assert!(!cluster.path("new").exists());
         }
         fails(&cluster, "backup verify --from archive", &[reason, &latest]);
-        let before = extract(&cluster, &format!("--from archive --at {}", revisions[0]));
-        assert_eq!(before["key"], "a");
+        assert_eq!(extract_at(&cluster, revisions[0])["key"], "a");
     };
     for bytes in [&original[..original.len() - 1], &[], &altered, &other] {
         fs::write(second, bytes).unwrap();
@@ -65,7 +63,7 @@ async fn a_damaged_object_is_named_with_the_latest_point_before_it() {
     fulls[1..].iter().for_each(|it| fs::write(it, "x").unwrap());
     let output = succeeds(&cluster, "backup extract file --from archive --at latest");
     assert!(output.contains(name(&fulls[1])), "{output}");
-    assert_eq!(extract(&cluster, "--from archive --at latest")["key"], "e");
+    assert_eq!(extract_at(&cluster, "latest")["key"], "e");
 
     for (point, reason) in [
         ("999", "the backup ends earlier"),
@@ -86,8 +84,7 @@ async fn an_outage_beyond_the_retained_log_leaves_a_named_gap() {
     let cluster = Cluster::start(1, &[SHORT_LOG, &["--backup-log-bytes=16KiB"]].concat()).await;
     let (members, large) = (cluster.addresses(), "x".repeat(4096));
     assert!(!cluster.data_dir(0).join("backup-log").exists());
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     let before = put(&members, "key", "before");
     assert_eq!(runner.stop(), Some(0));
 
@@ -101,8 +98,7 @@ async fn an_outage_beyond_the_retained_log_leaves_a_named_gap() {
         (response.ok()?.status == 410).then_some(())
     };
     cluster.until("the log is dropped", is_dropped).await;
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     let after = put(&members, "key", "after");
     runner.catch_up();
     assert!(runner.metric("last_gap_timestamp_seconds") > 0.0);
@@ -118,8 +114,7 @@ async fn an_outage_beyond_the_retained_log_leaves_a_named_gap() {
     let spans = &timelines(&cluster, "list --from archive")[0]["restorable"];
     assert_eq!(spans[0]["to"]["revision"], before);
     assert_eq!(spans[1]["to"]["revision"], after);
-    let found = extract(&cluster, &format!("--from archive --at {after}"));
-    assert_eq!(found["key"], "after");
+    assert_eq!(extract_at(&cluster, after)["key"], "after");
 }
 
 #[test]

@@ -74,8 +74,7 @@ async fn run(store: &mut impl Store) {
     let endpoints: Vec<_> = members.iter().map(SocketAddr::to_string).collect();
     let (url, endpoints) = (store.url(), endpoints.join(","));
     let flags = format!("--to {url} --full-interval=3s --endpoints={endpoints}");
-    let mut runner = Runner::start(&cluster, &flags);
-    runner.catch_up();
+    let mut runner = Runner::caught_up(&cluster, &flags);
     // Keeps writes in flight during every fault.
     let background = Workload::start(2 * PAUSE, [(Kind::Overwrite(10), members.clone())]);
 
@@ -112,8 +111,8 @@ async fn run(store: &mut impl Store) {
         if let (Fault::Store, Some(runner)) = (fault, &surviving_runner) {
             let before = runner.metric("failures_total");
             store.kill();
-            let has_failed = || (runner.metric("failures_total") > before).then_some(());
-            runner.until("the backup notices the store's failure", has_failed);
+            let has_failed = || runner.metric("failures_total") > before;
+            runner.eventually("the backup notices the store's failure", has_failed);
         }
         load(&mut rng);
         victims.iter().for_each(|&member| cluster.kill(member));

@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::Value as Json;
 
 use super::stores::{Directory, Store as _};
-use super::{ctl, extract, fails, objects, put, send, succeeds, text, timelines};
+use super::{ctl, extract, extract_at, fails, objects, put, send, succeeds, text, timelines};
 use crate::support::assert_contains;
 use crate::support::backup::Runner;
 use crate::support::cluster::Cluster;
@@ -35,19 +35,13 @@ async fn another_cluster_is_followed_only_if_most_endpoints_serve_it() {
     let members = cluster.addresses();
     let endpoints: Vec<_> = members.iter().map(SocketAddr::to_string).collect();
     let flags = format!("--to archive --endpoints={}", endpoints.join(","));
-    let runner = Runner::start(&cluster, &flags);
-    runner.catch_up();
-    drop(runner);
+    Runner::start(&cluster, &flags).catch_up();
     cluster.kill(0);
     let foreign = start_foreign(&cluster, &members[..1]);
     put(&members[..1], "key", "foreign");
     put(&members[1..], "key", "own");
-    let runner = Runner::start(&cluster, &flags);
-    runner.catch_up();
-    assert_eq!(
-        extract(&cluster, "--from archive --at latest")["key"],
-        "own"
-    );
+    let runner = Runner::caught_up(&cluster, &flags);
+    assert_eq!(extract_at(&cluster, "latest")["key"], "own");
     assert_eq!(runner.metric("foreign_endpoints"), 1.0);
 
     // The foreign cluster is now the only one that responds.
@@ -72,8 +66,7 @@ async fn another_cluster_is_followed_only_if_most_endpoints_serve_it() {
 async fn force_new_cluster_causes_a_full_backup_but_an_import_does_not() {
     let mut cluster = Cluster::start(1, &[]).await;
     let members = cluster.addresses();
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     assert!(send(&members, "PUT", "/admin/index", r#"{"index": 5000000000}"#).is_done());
     let before = put(&members, "key", "before");
     runner.catch_up();
@@ -89,9 +82,8 @@ async fn force_new_cluster_causes_a_full_backup_but_an_import_does_not() {
         cluster.run(0);
         put(&members, "key", &format!("{bump:?}"));
         runner.catch_up();
-        let at = |point: &str| extract(&cluster, &format!("--from archive --at {point}"));
-        assert_eq!(at("latest")["key"], format!("{bump:?}"));
-        assert_eq!(at(&before.to_string())["key"], "before");
+        assert_eq!(extract_at(&cluster, "latest")["key"], format!("{bump:?}"));
+        assert_eq!(extract_at(&cluster, before)["key"], "before");
     }
     runner.wait_for_log("as after --force-new-cluster");
 }
@@ -158,11 +150,11 @@ async fn a_lost_or_altered_object_is_repaired_by_a_full_backup() {
         put(&cluster.addresses(), "key", "c");
         runner.until("a repair", || (count() > before).then_some(()));
         runner.catch_up();
-        assert_eq!(extract(&cluster, "--from archive --at latest")["key"], "c");
+        assert_eq!(extract_at(&cluster, "latest")["key"], "c");
     }
     let now = runner.metric("last_success_timestamp_seconds");
-    let is_checked = || (runner.metric("restorable_timestamp_seconds") > now).then_some(());
-    runner.until("the next check", is_checked);
+    let is_checked = || runner.metric("restorable_timestamp_seconds") > now;
+    runner.eventually("the next check", is_checked);
 }
 
 #[tokio::test]
@@ -180,7 +172,7 @@ async fn an_emptied_destination_is_reported_until_the_lost_objects_would_have_ex
     runner.catch_up();
     assert!(runner.metric("last_gap_timestamp_seconds") > 0.0);
     assert_eq!(runner.stop(), Some(0));
-    assert_eq!(extract(&cluster, "--from archive --at latest")["key"], "a");
+    assert_eq!(extract_at(&cluster, "latest")["key"], "a");
     fails(&cluster, verify, &[loss]);
 
     let runner = Runner::start(&cluster, "--to archive --retention=1ms");
@@ -194,8 +186,7 @@ async fn the_timeline_of_a_cluster_that_restarted_empty_comes_with_a_warning() {
     put(&cluster.addresses(), "key", "a");
     succeeds(&cluster, "backup full --to archive");
     cluster.wipe(0);
-    cluster.run(0);
-    cluster.wait_until_serving(0).await;
+    cluster.run_until_serving(0).await;
     succeeds(&cluster, "backup full --to archive");
 
     let found = timelines(&cluster, "list --from archive");
@@ -204,10 +195,8 @@ async fn the_timeline_of_a_cluster_that_restarted_empty_comes_with_a_warning() {
     assert!(succeeds(&cluster, "backup list --from archive").contains(&advice));
     let line = "backup extract file --from archive --at latest --timeline";
     let output = succeeds(&cluster, &format!("{line} {empty}"));
-    assert!(
-        output.contains(&advice) && output.contains("has no keys"),
-        "{output}"
-    );
+    assert_contains(&output, &advice);
+    assert_contains(&output, "has no keys");
     let output = succeeds(&cluster, &format!("{line} {old}"));
     assert!(!output.contains("Warning"), "{output}");
 }
@@ -245,10 +234,7 @@ async fn a_full_backup_can_be_taken_at_any_time() {
             timelines(&cluster, "verify --from archive")[0]["fullBackups"],
             fulls
         );
-        assert_eq!(
-            extract(&cluster, "--from archive --at latest")["key"],
-            value
-        );
+        assert_eq!(extract_at(&cluster, "latest")["key"], value);
     }
     cluster.kill(0);
     fails(
@@ -266,12 +252,8 @@ async fn doctor_says_whether_a_backup_exists() {
     succeeds(&cluster, "snapshot save file");
     assert_contains(&doctor(), "ok    backup: the last snapshot");
     let runner = Runner::start(&cluster, "--to archive");
-    let is_reported = || {
-        doctor()
-            .contains("ok    backup: the continuous")
-            .then_some(())
-    };
-    runner.until("the report", is_reported);
+    let is_reported = || doctor().contains("ok    backup: the continuous");
+    runner.eventually("the report", is_reported);
     drop(runner);
 
     let report = |age| {

@@ -14,6 +14,7 @@ mod rules;
 mod stores;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::BufReader;
 use std::net::SocketAddr;
@@ -97,6 +98,11 @@ fn extract(cluster: &Cluster, flags: &str) -> BTreeMap<String, String> {
         Some((text(&kv.key), text(&kv.value)))
     });
     pairs.collect()
+}
+
+#[track_caller]
+fn extract_at(cluster: &Cluster, point: impl Display) -> BTreeMap<String, String> {
+    extract(cluster, &format!("--from archive --at {point}"))
 }
 
 /// The files of one kind in the only timeline of the directory `archive`, oldest first.

@@ -6,21 +6,20 @@ use std::io::Read as _;
 use std::thread::sleep;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use quorate::backup::archive::{now_ms, time_text};
 use serde_json::json;
 
 use super::damage::field;
 use super::{
-    CHECKSUM_BYTES, HEADER_BYTES, SHORT_LOG, call, extract, fails, objects, put, send, succeeds,
-    timelines,
+    CHECKSUM_BYTES, HEADER_BYTES, SHORT_LOG, call, extract, extract_at, fails, objects, put, send,
+    succeeds, timelines,
 };
 use crate::support::authority::Authority;
 use crate::support::backup::Runner;
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::files::files;
+use crate::support::session::basic;
 use crate::support::tls_files::TlsFiles;
 use crate::support::v3::b64;
 
@@ -48,8 +47,7 @@ async fn changes_that_are_fetched_late_keep_their_times() {
     put(&members, "key", "d");
     Runner::start(&cluster, "--to archive").catch_up();
     for (value, time) in times {
-        let found = extract(&cluster, &format!("--from archive --at {time}"));
-        assert_eq!(found["key"], value, "{time}");
+        assert_eq!(extract_at(&cluster, &time)["key"], value, "{time}");
     }
 }
 
@@ -72,8 +70,7 @@ async fn an_undo_to_the_revision_of_a_full_backup_has_no_warning() {
 async fn each_revision_of_keys_that_expire_together_can_be_restored() {
     let cluster = Cluster::start(1, &[]).await;
     let members = cluster.addresses();
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     let writes = (0..8).map(|key| {
         let (members, target) = (members.clone(), format!("/v2/keys/{key}?value=v&ttl=2"));
         std::thread::spawn(move || send(&members, "PUT", &target, "").index())
@@ -95,7 +92,7 @@ async fn each_revision_of_keys_that_expire_together_can_be_restored() {
     let last = put(&members, "last", "");
     runner.catch_up();
     // The final 8 revisions before the last one differ by one key each.
-    let count = |point: String| extract(&cluster, &format!("--from archive --at {point}")).len();
+    let count = |point: String| extract_at(&cluster, point).len();
     let counts: Vec<_> = (last - 9..last).map(|it| count(it.to_string())).collect();
     assert!(counts.windows(2).all(|it| it[0].abs_diff(it[1]) == 1));
     assert_eq!(counts[8], 0);
@@ -106,8 +103,7 @@ async fn each_revision_of_keys_that_expire_together_can_be_restored() {
 async fn a_backup_needs_root_and_holds_no_secret_of_the_cluster() {
     let mut cluster = Cluster::start(1, &[]).await;
     let members = cluster.addresses();
-    let plain = Runner::start(&cluster, "--to archive --username root:pw");
-    plain.catch_up();
+    let plain = Runner::caught_up(&cluster, "--to archive --username root:pw");
     put(&members, "key", "classified");
     for line in [
         "user add root:pw",
@@ -122,7 +118,7 @@ async fn a_backup_needs_root_and_holds_no_secret_of_the_cluster() {
         "auth/authenticate",
         json!({"name": "root", "password": "pw"}),
     );
-    let bob = format!("Basic {}", STANDARD.encode("bob:pw"));
+    let bob = basic("bob:pw");
     for (method, target) in [
         ("GET", "/admin/backup/image"),
         ("GET", "/admin/log?after=0-0-0"),
@@ -195,12 +191,10 @@ async fn a_backup_needs_root_and_holds_no_secret_of_the_cluster() {
 async fn an_idle_time_before_a_clean_stop_can_be_restored() {
     let cluster = Cluster::start(1, &[]).await;
     put(&cluster.addresses(), "key", "last");
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     let time = time_text(now_ms());
     assert_eq!(runner.stop(), Some(0));
-    let found = extract(&cluster, &format!("--from archive --at {time}"));
-    assert_eq!(found["key"], "last");
+    assert_eq!(extract_at(&cluster, &time)["key"], "last");
 }
 
 #[tokio::test]
@@ -239,8 +233,7 @@ async fn two_processes_share_a_destination_while_old_objects_are_deleted() {
     assert!(!output.contains("earliest"), "{output}");
     for (revision, value) in written.iter().rev().take(5) {
         if first["revision"].as_i64() <= Some(*revision) {
-            let found = extract(&cluster, &format!("--from archive --at {revision}"));
-            assert_eq!(found["key"], *value);
+            assert_eq!(extract_at(&cluster, revision)["key"], *value);
         }
     }
 }
@@ -249,8 +242,7 @@ async fn two_processes_share_a_destination_while_old_objects_are_deleted() {
 async fn a_restored_or_rolled_back_cluster_gets_a_timeline_of_its_own() {
     let mut cluster = Cluster::start(1, &[]).await;
     let members = cluster.addresses();
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     put(&members, "key", "first");
     runner.catch_up();
     cluster.kill(0);
@@ -313,15 +305,14 @@ async fn clients_that_stop_reading_hold_little_and_delay_nothing() {
     assert_eq!(send(&members, "GET", "/admin/log?after=x", "").status, 400);
     drop(stalled);
     Runner::start(&cluster, "--to archive").catch_up();
-    assert_eq!(extract(&cluster, "--from archive --at latest").len(), 11);
+    assert_eq!(extract_at(&cluster, "latest").len(), 11);
 }
 
 #[tokio::test]
 async fn a_purge_erases_the_retained_log_without_leaving_a_gap() {
     let cluster = Cluster::start(1, &[]).await;
     let members = cluster.addresses();
-    let runner = Runner::start(&cluster, "--to archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to archive");
     let leaked = put(&members, "key", "classified");
     put(&members, "key", "public");
     runner.catch_up();
@@ -344,9 +335,8 @@ async fn a_purge_erases_the_retained_log_without_leaving_a_gap() {
     assert!(!is_retained());
     Runner::start(&cluster, "--to archive").catch_up();
     succeeds(&cluster, "backup verify --from archive");
-    let at = |point: &str| extract(&cluster, &format!("--from archive --at {point}"));
-    assert_eq!(at("latest")["key"], "later");
-    assert_eq!(at(&leaked.to_string())["key"], "classified");
+    assert_eq!(extract_at(&cluster, "latest")["key"], "later");
+    assert_eq!(extract_at(&cluster, leaked)["key"], "classified");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use quorate::backup::archive::{Archive, Location, Mark, Timeline};
 use quorate_core::rng::Rng;
 use quorate_harness::{Wait, memory};
 
-use super::{CHECKSUM_BYTES, HEADER_BYTES, command, extract, objects, put, send, succeeds};
+use super::{CHECKSUM_BYTES, HEADER_BYTES, command, extract_at, objects, put, send, succeeds};
 use crate::support::backup::Runner;
 use crate::support::blocking;
 use crate::support::cluster::{Cluster, free_port};
@@ -36,15 +36,10 @@ async fn a_shorter_retention_frees_a_destination_that_refuses_writes() {
     let script = "trap '' XFSZ; ulimit -f 0; exec \"$0\" \"$@\"";
     limited.args(["-c", script, ctl_program()]);
     let runner = Runner::start_with(limited, &cluster, "--to archive --retention=1ms");
-    let is_freed = || (objects(&cluster, "full").len() == 1).then_some(());
-    runner.until("old objects are deleted", is_freed);
-    runner.until("a failure", || {
-        (runner.metric("failures_total") > 0.0).then_some(())
-    });
-    assert_eq!(
-        extract(&cluster, "--from archive --at latest")["key"],
-        "stored"
-    );
+    let is_freed = || objects(&cluster, "full").len() == 1;
+    runner.eventually("old objects are deleted", is_freed);
+    runner.eventually("a failure", || runner.metric("failures_total") > 0.0);
+    assert_eq!(extract_at(&cluster, "latest")["key"], "stored");
 }
 
 /// Calls a function when it is read, and holds no data.

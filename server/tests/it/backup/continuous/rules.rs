@@ -10,8 +10,7 @@ use crate::support::process::{Process, quoratectl};
 async fn rules_survive_a_restart_and_both_kinds_of_restore() {
     let mut cluster = Cluster::start(1, &[]).await;
     succeeds(&cluster, "limit set /in-full-backup/ --keys 0");
-    let runner = Runner::start(&cluster, "--to=archive");
-    runner.catch_up();
+    let runner = Runner::caught_up(&cluster, "--to=archive");
     succeeds(&cluster, "limit set /in-log/ --keys 0");
     succeeds(&cluster, "set /last value");
     runner.catch_up();
@@ -23,8 +22,7 @@ async fn rules_survive_a_restart_and_both_kinds_of_restore() {
         "snapshot restore --from=archive --at=latest --data-dir=from-archive",
     );
     cluster.shut_down(0).await;
-    cluster.run(0);
-    cluster.wait_until_serving(0).await;
+    cluster.run_until_serving(0).await;
     let restored = ["from-file", "from-archive"].map(|it| Process::start(&cluster.path(it), &[]));
     for address in [
         cluster.addresses()[0],

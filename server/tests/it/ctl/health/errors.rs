@@ -83,14 +83,11 @@ impl Operator {
                 return Err(format!("{line}\n{output}"));
             }
         }
-        match self.lab.measure_service().await {
-            Service::Full => Ok(()),
-            service @ (Service::Unjoined
-            | Service::Partial
-            | Service::None
-            | Service::Split
-            | Service::Reverted) => Err(format!("{row:?} leaves {service:?}")),
+        let service = self.lab.measure_service().await;
+        if service != Service::Full {
+            return Err(format!("{row:?} leaves {service:?}"));
         }
+        Ok(())
     }
 
     /// Returns whether the command succeeded, and its output.

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::super::Ctl;
 use crate::support::cluster::Cluster;
-use crate::support::v3::{Watches, connect, put, put_request, range_request, watch_request};
+use crate::support::v3::{Watches, connect, get, put, put_request, range_request, watch_request};
 
 #[derive(Clone, Copy, Debug)]
 enum Incident {
@@ -128,10 +128,7 @@ async fn sustain(incident: Incident, cluster: &Cluster) {
         Incident::ListingLoop | Incident::FullQuota => {}
     }
     for round in 0.. {
-        let ordinary = clients[round % 3]
-            .range(range_request("/leases/node", ""))
-            .await;
-        ordinary.expect("a range");
+        get(&clients[round % 3], "/leases/node").await;
         match incident {
             Incident::ListingLoop => {
                 client

@@ -140,6 +140,11 @@ impl Lab {
         self.running.remove(&member);
     }
 
+    async fn restart(&mut self, member: usize, flags: &[&str]) {
+        self.stop(member).await;
+        self.run(member, flags);
+    }
+
     fn destroy(&mut self, member: usize) {
         self.cluster.wipe(member);
         self.running.remove(&member);
@@ -285,12 +290,11 @@ impl Lab {
         };
         let (mut in_reports, mut in_metrics) = (BTreeSet::new(), BTreeSet::new());
         for &member in &self.running {
-            let health = self.cluster.ask(member, "GET", "/admin/health", "").await;
-            let document = serde_json::from_str(&health.body).expect("JSON");
-            let findings = Findings::of(&document).0.into_iter();
+            let health = self.cluster.get(member, "/admin/health").await;
+            let findings = Findings::of(&health.document()).0.into_iter();
             let failed = findings.filter(|it| it.severity == Severity::Failure);
             in_reports.extend(failed.map(|it| it.check));
-            let metrics = self.cluster.ask(member, "GET", "/metrics", "").await.body;
+            let metrics = self.cluster.get(member, "/metrics").await.body;
             // The value 3 means a failure.
             let checks = metrics.lines().filter_map(|line| {
                 (line.strip_prefix("quorate_health{check=\""))?.strip_suffix("\"} 3")
@@ -311,13 +315,10 @@ impl Lab {
     async fn compare_reality(&self, state: &State) -> Result<(), String> {
         let (service, backup) = (self.measure_service().await, self.measure_backup().await);
         // A missing member and a refusing one look the same to a client.
-        let expected = match state.service {
-            Service::Unjoined => Service::Full,
-            other @ (Service::Full
-            | Service::Partial
-            | Service::None
-            | Service::Split
-            | Service::Reverted) => other,
+        let expected = if state.service == Service::Unjoined {
+            Service::Full
+        } else {
+            state.service
         };
         if service != expected || state.backup.is_some_and(|it| it != backup) {
             return Err(format!("in reality: {service:?}, {backup:?}"));

@@ -70,8 +70,7 @@ async fn checkpoints_fail() {
         assert_eq!(health.contains("Input/output error"), has_text, "{health}");
     }
     fs::remove_file(lab.path("fault0")).expect("a file");
-    lab.stop(0).await;
-    lab.run(0, &[]);
+    lab.restart(0, &[]).await;
     lab.has_had_problem.set(false);
     lab.expect("healthy").await;
 }
@@ -132,8 +131,7 @@ async fn members_have_different_keys() {
     let findings = lab.expect("the JWT keys differ").await;
     let message = &findings.with_remedy(Remedy::CorrectSettings).message;
     assert!(message.contains("HS256") && !message.contains("secret"));
-    lab.stop(1).await;
-    lab.run(1, &[&one]);
+    lab.restart(1, &[&one]).await;
     lab.expect("healthy").await;
 }
 
@@ -157,15 +155,14 @@ async fn routine_changes_raise_no_alarm() {
     lab.store_data().await;
     lab.expect("healthy").await;
     for member in 0..3 {
-        lab.stop(member).await;
-        lab.run(member, &[]);
+        lab.restart(member, &[]).await;
         lab.cluster.wait_for_health(member).await;
     }
     let follower = (lab.cluster.leader().await + 1) % 3;
     lab.ok(&format!("move-leader m{follower}")).await;
     for _ in 0..30 {
         let target = "/v2/keys/data?prevValue=other&value=x";
-        assert_eq!(lab.cluster.ask(0, "PUT", target, "").await.status, 412);
+        assert_eq!(lab.cluster.put(0, target, "").await.status, 412);
     }
     let new = lab.cluster.allocate();
     let add = format!("member add m3 {}", lab.cluster.peer_url(new));

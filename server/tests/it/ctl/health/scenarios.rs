@@ -17,8 +17,8 @@ use super::super::doctor::start_behind_firewall;
 use super::{Ctl, DATA, Findings, Lab};
 use crate::support::authority::{Authority, replace};
 use crate::support::cluster::Cluster;
-use crate::support::exit;
 use crate::support::programs::server_program;
+use crate::support::{assert_contains, exit};
 
 pub(super) const JOIN: &str = "--initial-cluster-state=existing";
 
@@ -42,14 +42,15 @@ fn flip_bits_in_full_backups(lab: &Lab) {
 
 async fn until_second_voter(lab: &Lab) {
     let votes = || async {
-        let status = lab
-            .cluster
-            .ask(0, "GET", "/admin/status", "")
-            .await
-            .document();
+        let status = lab.cluster.get(0, "/admin/status").await.document();
         status["lastVoters"].get(1).map(drop)
     };
     lab.cluster.until("a second voter", votes).await;
+}
+
+async fn start_healthy_backup(lab: &mut Lab) {
+    lab.start_backup();
+    lab.expect("the backup runs").await;
 }
 
 /// The findings of `doctor --from`, which must fail, for one check.
@@ -127,8 +128,7 @@ async fn the_old_majority_returns_after_a_forced_recovery() {
     let findings = lab.expect("the majority is down").await;
     let advice = &findings.with(Advice::ForceSurvivor).fix;
     assert!(advice.contains("start m0 with --force-new-cluster"));
-    lab.stop(0).await;
-    lab.run(0, &["--force-new-cluster"]);
+    lab.restart(0, &["--force-new-cluster"]).await;
     lab.expect("an endpoint is silent").await;
     assert_eq!(lab.ctl_at(&[0], &backup).await.code, Some(0));
 
@@ -273,11 +273,10 @@ async fn a_stopped_backup_falls_behind_and_loses_objects() {
     let older = objects(&lab);
     lab.store_data().await;
     lab.expect("the stopped backup is behind").await;
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
 
     let has_reported = || async {
-        let reply = lab.cluster.ask(0, "GET", "/admin/log", "").await;
+        let reply = lab.cluster.get(0, "/admin/log").await;
         let log = reply.document();
         log["restorableAgeSeconds"].as_u64().filter(|&age| age < 5)
     };
@@ -288,16 +287,14 @@ async fn a_stopped_backup_falls_behind_and_loses_objects() {
     }
     let findings = lab.expect("the newest objects are gone").await;
     assert!(findings.0.iter().all(|it| it.check != "backup"));
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
 }
 
 #[tokio::test]
 #[ignore = "the `health` gate runs it"]
 async fn members_were_added_after_the_last_checkpoint() {
     let mut lab = Lab::start(1, &["access", "backup", "member", "peers"]).await;
-    lab.stop(0).await;
-    lab.run(0, &[]);
+    lab.restart(0, &[]).await;
     let new = lab.cluster.allocate();
     let add = format!("member add m1 {}", lab.cluster.peer_url(new));
     lab.eventually_ok(&add).await;
@@ -309,8 +306,7 @@ async fn members_were_added_after_the_last_checkpoint() {
     lab.destroy(new);
     lab.run(0, &[]);
     lab.expect("the survivor lists only itself").await;
-    lab.stop(0).await;
-    lab.run(0, &["--force-new-cluster"]);
+    lab.restart(0, &["--force-new-cluster"]).await;
     lab.endpoints.pop();
     lab.expect("healthy").await;
 
@@ -331,15 +327,13 @@ async fn members_were_added_after_the_last_checkpoint() {
 #[ignore = "the `health` gate runs it"]
 async fn all_disks_are_lost_while_the_backup_is_stopped() {
     let mut lab = Lab::start(1, OPEN).await;
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
     lab.runner = None;
     lab.destroy(0);
     lab.run(0, &[]);
     lab.cluster.leader().await;
     // The members cannot tell, so only a comparison with the backup fails.
-    let report = lab.ok("doctor --min-free-disk=0").await;
-    assert!(report.contains("UNKNOWN  data: "), "{report}");
+    assert_contains(&lab.ok("doctor --min-free-disk=0").await, "UNKNOWN  data: ");
     let findings = failures_against_backup(&lab, "restore").await;
     lab.restore(&findings).await;
     lab.start_backup();
@@ -349,8 +343,7 @@ async fn all_disks_are_lost_while_the_backup_is_stopped() {
 #[tokio::test]
 async fn all_disks_are_lost() {
     let mut lab = Lab::start(1, OPEN).await;
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
     lab.destroy(0);
     lab.run(0, &[]);
     let findings = lab.expect("restarted empty").await;
@@ -370,8 +363,7 @@ async fn an_older_disk_is_restored() {
     for _ in 0..10 {
         lab.store_data().await;
     }
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
     lab.cluster.revert_data(0);
     lab.run(0, &[]);
     let findings = lab.expect("restarted from an older disk").await;
@@ -407,8 +399,7 @@ async fn an_older_disk_passes_the_end_of_a_stopped_backup() {
 #[ignore = "the `health` gate runs it"]
 async fn all_disks_are_lost_and_the_clock_is_behind() {
     let mut lab = Lab::start(1, OPEN).await;
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
     lab.destroy(0);
     let offset = lab.cluster.path("offset");
     fs::write(&offset, "-3600").expect("a file");
@@ -431,7 +422,7 @@ async fn the_audit_log_fills() {
     symlink("/dev/full", &full).expect("a link");
     fs::rename(full, &file).expect("a link");
     let refuses = async || {
-        let reply = lab.cluster.ask(0, "PUT", "/v2/keys/last", "value=v").await;
+        let reply = lab.cluster.put(0, "/v2/keys/last", "value=v").await;
         reply.body.contains("--audit-log-file")
     };
     lab.cluster.eventually("a refused write", refuses).await;
@@ -461,15 +452,13 @@ async fn snapshots_fail_and_succeed() {
     lab.run(0, &[]);
     lab.expect("restarted after a snapshot").await;
 
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
     lab.runner = None;
     fs::remove_dir_all(lab.path("archive")).expect("a destination");
     lab.kill(0);
     lab.run(0, &[]);
     lab.expect("the backup is broken beside a snapshot").await;
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
 }
 
 #[tokio::test]
@@ -486,18 +475,16 @@ async fn the_destination_is_damaged() {
     lab.runner = None;
     flip_bits_in_full_backups(&lab);
     lab.expect("the full backups are corrupt").await;
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
 
     lab.runner = None;
     fs::remove_dir_all(lab.path("archive")).expect("a destination");
     fs::create_dir(lab.path("archive")).expect("a destination");
     lab.expect("the destination is empty").await;
-    lab.start_backup();
-    lab.expect("the backup runs").await;
+    start_healthy_backup(&mut lab).await;
 
-    lab.stop(0).await;
-    lab.run(0, &["--force-new-cluster", "--bump-revision=100000"]);
+    lab.restart(0, &["--force-new-cluster", "--bump-revision=100000"])
+        .await;
     lab.eventually_ok("set /after bump").await;
     lab.runner().catch_up();
     lab.expect("forced alone with a small bump").await;
@@ -513,8 +500,7 @@ async fn the_disk_fills() {
 
     let (lab, filler) = fill_volume("--wal-dir").await;
     let findings = lab.expect("the disk of the log is full").await;
-    let message = &findings.with(Advice::FreeDisk).message;
-    assert!(message.contains("--wal-dir"), "{message}");
+    assert_contains(&findings.with(Advice::FreeDisk).message, "--wal-dir");
     fs::remove_file(filler).expect("a file");
     lab.expect("healthy").await;
 }
@@ -576,8 +562,7 @@ async fn the_log_is_not_where_its_flag_says() {
     let data_dir = lab.cluster.data_dir(0).to_owned();
     let flag = format!("--wal-dir={}", lab.path("disk"));
     let restart = async |lab: &mut Lab, flags: &[&str], state: &str| {
-        lab.stop(0).await;
-        lab.run(0, flags);
+        lab.restart(0, flags).await;
         (lab.expect(state).await, data_dir.join("wal").is_symlink())
     };
     // 0.2.0 wrote neither file, and ignored the flag.
@@ -610,11 +595,10 @@ async fn the_log_is_not_where_its_flag_says() {
 async fn the_quota_fills() {
     let mut lab = Lab::start(1, UNPROTECTED).await;
     let form = format!("value={}", "x".repeat(1_000_000));
-    let reply = lab.cluster.ask(0, "PUT", "/v2/keys/large", &form).await;
-    assert_eq!(reply.status, 201);
+    lab.cluster.create(0, "/v2/keys/large", &form).await;
     let restart = async |lab: &mut Lab, quota: u32| {
-        lab.stop(0).await;
-        lab.run(0, &[&format!("--quota-backend-bytes={quota}")]);
+        lab.restart(0, &[&format!("--quota-backend-bytes={quota}")])
+            .await;
     };
     restart(&mut lab, 1_000_000).await;
     lab.expect("the quota is exceeded").await;
@@ -626,7 +610,7 @@ async fn the_quota_fills() {
     // One write that is too large raises the alarm too.
     restart(&mut lab, 500_000).await;
     lab.cluster.leader().await;
-    let reply = lab.cluster.ask(0, "PUT", "/v2/keys/large", &form).await;
+    let reply = lab.cluster.put(0, "/v2/keys/large", &form).await;
     assert_eq!(reply.status, 503);
     let status = lab.ctl_at(&[0], "--json status").await;
     assert_eq!(status.code, Some(exit::UNHEALTHY));
@@ -638,7 +622,7 @@ async fn the_quota_fills() {
                 .message
                 .contains("has refused a write, and fails /health")
     );
-    assert_eq!(lab.cluster.ask(0, "GET", "/health", "").await.status, 503);
+    assert_eq!(lab.cluster.get(0, "/health").await.status, 503);
     lab.follow(findings.with(Advice::FreeQuota)).await;
     lab.expect("healthy").await;
 }
@@ -669,8 +653,7 @@ async fn clients_get_certificates() {
          --advertise-client-urls={url}",
         issue(&lab, "m0", now + 3 * day)
     );
-    lab.stop(0).await;
-    lab.run(0, &flags.split(' ').collect::<Vec<_>>());
+    lab.restart(0, &flags.split(' ').collect::<Vec<_>>()).await;
     lab.scheme = "https";
     lab.credentials = format!("--ca-file={ca} {} ", issue(&lab, "app", now + 99 * day));
     lab.expect("a certificate expires soon").await;
@@ -711,10 +694,10 @@ async fn clients_get_passwords() {
     lab.follow(findings.with(Advice::RevokeGuests)).await;
     lab.expect("clients need a password").await;
 
-    let public = lab.cluster.ask(0, "GET", "/admin/health", "").await;
+    let public = lab.cluster.get(0, "/admin/health").await;
     assert!(public.status == 200 && !public.body.contains("guests"));
     let target = "/admin/health?details=true";
-    assert_eq!(lab.cluster.ask(0, "GET", target, "").await.status, 401);
+    assert_eq!(lab.cluster.get(0, target).await.status, 401);
     lab.credentials = "-u app:secret ".to_owned();
     assert_eq!(lab.ok("get /data").await.trim(), DATA);
 }
@@ -728,8 +711,7 @@ async fn peers_cannot_connect() {
     lab.run(1, &[]);
     lab.store_data().await;
     lab.expect("an upgrade is unfinished").await;
-    lab.stop(0).await;
-    lab.run(0, &[]);
+    lab.restart(0, &[]).await;
     lab.expect("healthy").await;
 
     lab.stop(0).await;
@@ -749,30 +731,15 @@ async fn peers_cannot_connect() {
 #[ignore = "the `health` gate runs it"]
 async fn a_member_trusts_another_ca() {
     let mut lab = Lab::new(Cluster::new(3, &[]).with_https_peers(), UNPROTECTED);
-    let flags = |name: &str| {
-        let authority = Authority::new(name);
-        let (cert, key) = authority.sign("peer", |_| {});
-        let files = [
-            ("trusted-ca", authority.pem()),
-            ("cert", cert),
-            ("key", key),
-        ];
-        files.map(|(kind, pem)| {
-            let path = lab.path(&format!("{name}-{kind}"));
-            fs::write(&path, pem).expect("a file");
-            format!("--peer-{kind}-file={path}")
-        })
-    };
+    let flags = |name| lab.cluster.peer_tls_flags(name);
     let (right, wrong) = (flags("right"), flags("wrong"));
     let [right, wrong] = [&right, &wrong].map(|it| it.each_ref().map(|flag| &**flag));
     (0..3).for_each(|member| lab.run(member, &right));
     lab.store_data().await;
     lab.expect("healthy").await;
-    lab.stop(2).await;
-    lab.run(2, &wrong);
+    lab.restart(2, &wrong).await;
     lab.expect("a member refuses its peers").await;
-    lab.stop(2).await;
-    lab.run(2, &right);
+    lab.restart(2, &right).await;
     lab.expect("healthy").await;
 }
 
@@ -813,8 +780,7 @@ async fn the_health_of_etcd_is_unknown() {
         }
     });
     let status = Ctl::new(&[address])
-        .spawn("status")
-        .exits(exit::UNHEALTHY)
+        .exits("status", exit::UNHEALTHY)
         .await
         .stdout;
     assert!(status.contains("Leader and health are unknown"), "{status}");

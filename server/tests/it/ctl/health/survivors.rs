@@ -36,7 +36,7 @@ impl Trial {
             let value = format!("written-{:04}", self.written.len());
             let (target, form) = (format!("/v2/keys/{value}"), format!("value={value}"));
             let put = || async {
-                let reply = cluster.ask(cluster.leader().await, "PUT", &target, &form);
+                let reply = cluster.put(cluster.leader().await, &target, &form);
                 unless_unavailable(reply.await)
             };
             assert!(cluster.until("a write", put).await.is_done());
