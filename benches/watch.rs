@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use quorate_benches::fixture::{Applier, key, put};
-use quorate_core::store::{Filter, WatchOutput, Watches};
+use quorate_core::store::{Filter, Path, WatchOutput, Watches};
 use quorate_core::{V2Index, WatchId};
 
 const VALUE_BYTES: usize = 100;
@@ -30,7 +30,7 @@ fn live(criterion: &mut Criterion) {
         let mut watches = Watches::new(WATCHES_MAX, SCAN_MAX, COLD_MAX, &applier.store);
         for number in 0..on_key + on_others {
             let path = key(if number < on_key { 0 } else { number + 1 });
-            open(&mut watches, &applier, number as u64, filter(path), None);
+            open(&mut watches, &applier, number as u64, path, None);
         }
         while watches.poll(&applier.store).is_some() {}
         group.throughput(Throughput::Elements(1));
@@ -70,7 +70,7 @@ fn replay_history(criterion: &mut Criterion) {
     group.bench_function("scans 5000 events", |bencher| {
         bencher.iter(|| {
             let mut watches = Watches::new(WATCHES_MAX, SCAN_MAX, COLD_MAX, &applier.store);
-            let nothing = filter(key(1_000_000));
+            let nothing = key(1_000_000);
             open(&mut watches, &applier, 1, nothing, Some(first));
             while watches.has_work() {
                 assert_eq!(deliver_all(&mut watches, &applier), 0);
@@ -80,20 +80,11 @@ fn replay_history(criterion: &mut Criterion) {
     group.finish();
 }
 
-fn filter(path: quorate_core::store::Path) -> Filter {
-    Filter {
+fn open(watches: &mut Watches, applier: &Applier, number: u64, path: Path, since: Option<V2Index>) {
+    let filter = Filter {
         path,
         recursive: false,
-    }
-}
-
-fn open(
-    watches: &mut Watches,
-    applier: &Applier,
-    number: u64,
-    filter: Filter,
-    since: Option<V2Index>,
-) {
+    };
     // The number of events that the watch may deliver before its client must ask for more.
     let credit = u32::MAX;
     watches.open(&applier.store, WatchId(number), filter, since, credit);

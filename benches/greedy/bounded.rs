@@ -17,7 +17,8 @@ use tokio::time::timeout;
 
 use super::Result;
 use super::clients::{
-    Watches, check_latency, fill, grant_lease, key, nest, put, put_each, range, tally, txn, watch,
+    Watches, check_latency, fill, grant_lease, key, nest, put, put_each, put_keys, range, tally,
+    txn, watch,
 };
 use super::rig::{Measured, Rig};
 
@@ -215,11 +216,7 @@ pub(crate) async fn alternating_txn(rig: &Rig, size: usize) -> Result<Measured> 
 /// Four readers list `size` values of 1 KiB in a loop. Puts and a watch share their connection.
 pub(crate) async fn shared_connection(rig: &Rig, size: usize) -> Result<Measured> {
     let client = rig.connect();
-    put_each(
-        &client,
-        (0..size).map(|number| put(&key("a", number), 1024)),
-    )
-    .await?;
+    put_keys(&client, size, 1024).await?;
     let mut watches = Watches::open_all(&client, 1, |_| watch("c", "")).await?;
     let list_repeatedly = |_| async {
         for _ in 0..10 {

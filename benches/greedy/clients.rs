@@ -86,6 +86,11 @@ pub(crate) async fn put_each(
     Ok(responses.map_ok(drop).try_collect().await?)
 }
 
+/// Writes `count` keys that start with `a`, each in its own revision.
+pub(crate) async fn put_keys(client: &GrpcClient, count: usize, value_bytes: usize) -> Result<()> {
+    put_each(client, (0..count).map(|it| put(&key("a", it), value_bytes))).await
+}
+
 /// Writes `count` small keys, a hundred in each revision. A `lease` of 0 means none.
 pub(crate) async fn fill(
     client: &GrpcClient,

@@ -9,7 +9,7 @@ use quorate::proto as pb;
 use tokio::time::sleep;
 
 use super::Result;
-use super::clients::{Watches, key, put, put_each, watch};
+use super::clients::{Watches, key, put, put_each, put_keys, watch};
 use super::rig::{Measured, Rig};
 
 /// Longer than a client may pause before it counts as stalled.
@@ -27,7 +27,7 @@ pub(crate) async fn huge_revision(rig: &Rig, size: usize) -> Result<Measured> {
 
 async fn delete_before(rig: &Rig, watchers: usize, megabytes: usize) -> Result<Measured> {
     let (client, keys) = (rig.connect(), 100 * megabytes);
-    put_each(&client, (0..keys).map(|it| put(&key("a", it), 10_000))).await?;
+    put_keys(&client, keys, 10_000).await?;
     let request = |_| pb::WatchCreateRequest {
         prev_kv: true,
         ..watch("a", "b")
@@ -51,11 +51,7 @@ async fn delete_before(rig: &Rig, watchers: usize, megabytes: usize) -> Result<M
 /// limit is raised, many watchers may pause.
 pub(crate) async fn full_memory(rig: &Rig, size: usize) -> Result<Measured> {
     let client = rig.connect();
-    put_each(
-        &client,
-        (0..16 * size).map(|it| put(&key("a", it), 64 << 10)),
-    )
-    .await?;
+    put_keys(&client, 16 * size, 64 << 10).await?;
     let pause_watchers = async |count| {
         let open = async |number| {
             let name = key("c", number);

@@ -10,14 +10,16 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::Result;
-use super::clients::{Watches, add_role, fill, grant_lease, key, put, put_each, range, watch};
+use super::clients::{
+    Watches, add_role, fill, grant_lease, key, put, put_each, put_keys, range, watch,
+};
 use super::rig::{Measured, Rig};
 
 /// Reads one key 1,000 times, at a revision that `size` other writes have followed.
 pub(crate) async fn old_revision(rig: &Rig, size: usize) -> Result<Measured> {
     let client = rig.connect();
     let header = client.put(put("c", 1)).await?.header;
-    put_each(&client, (0..size).map(|number| put(&key("a", number), 16))).await?;
+    put_keys(&client, size, 16).await?;
     client.put(put("c", 2)).await?;
     let request = pb::RangeRequest {
         revision: header.ok_or("no header")?.revision,
@@ -83,7 +85,7 @@ pub(crate) async fn lease_puts(rig: &mut Rig, size: usize) -> Result<Measured> {
 /// `size` keys are written, and then each gets a watch that starts at revision 1.
 pub(crate) async fn resumed_watches(rig: &Rig, size: usize) -> Result<Measured> {
     let client = rig.connect();
-    put_each(&client, (0..size).map(|number| put(&key("a", number), 16))).await?;
+    put_keys(&client, size, 16).await?;
     let request = |number| pb::WatchCreateRequest {
         start_revision: 1,
         ..watch(&key("a", number), "")

@@ -11,7 +11,7 @@ use quorate::proto::request_op::Request;
 use tokio::time::{sleep, timeout};
 
 use super::Result;
-use super::clients::{Watches, fill, key, nest, put, put_each, range, tally, txn, watch};
+use super::clients::{Watches, fill, key, nest, put, put_keys, range, tally, txn, watch};
 use super::rig::{Measured, Rig};
 
 /// How long root's large read may take while another user's reads are queued.
@@ -101,7 +101,7 @@ pub(crate) async fn large_reads(rig: &mut Rig, size: usize) -> Result<Measured> 
 pub(crate) async fn absent_key(rig: &mut Rig, size: usize) -> Result<Measured> {
     let client = rig.connect();
     let header = client.put(put("c", 1)).await?.header;
-    put_each(&client, (0..size).map(|number| put(&key("a", number), 256))).await?;
+    put_keys(&client, size, 256).await?;
     rig.enable_auth().await?;
     rig.follower().restart()?;
     let client = rig.login_at_follower("greedy").await?;

@@ -31,8 +31,8 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         println!("{name}");
         let samples = interleave(settings.rounds, pair, load)?;
         let rates = Rate.compare(&samples[0], &samples[1]);
-        let (ours, etcd) = (P99.text(&samples[0]), P99.text(&samples[1]));
-        rows.push(format!("{name} | {rates} | {ours} ({etcd})"));
+        let latency = P99.beside_etcd(&samples);
+        rows.push(format!("{name} | {rates} | {latency}"));
         io::Result::Ok(())
     };
     let link = Link::new()?;

@@ -98,9 +98,9 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
             println!("{label}");
             let samples = interleave(settings.rounds, &contenders, |it| measure(it, load))?;
             let rates = Rate.compare(&samples[0], &samples[1]);
-            let (ours, etcd) = (P50.text(&samples[0]), P50.text(&samples[1]));
+            let latency = P50.beside_etcd(&samples);
             let baseline = settings.baseline_cell(Rate, &samples);
-            rows.push(format!("{label} | {rates} | {ours} ({etcd}){baseline}"));
+            rows.push(format!("{label} | {rates} | {latency}{baseline}"));
         }
     }
     let etcd = etcd_name(&settings.etcd3)?;

@@ -59,6 +59,11 @@ impl Metric {
         format!("{:.2}", self.of(sample) / self.of(reference))
     }
 
+    /// quorate's figure, with etcd's in parentheses.
+    pub(crate) fn beside_etcd(self, samples: &[Sample]) -> String {
+        format!("{} ({})", self.text(&samples[0]), self.text(&samples[1]))
+    }
+
     /// The table cells for both values and their ratio.
     pub(crate) fn compare(self, sample: &Sample, reference: &Sample) -> String {
         [

@@ -105,14 +105,7 @@ pub(crate) fn watchers(settings: &Settings) -> io::Result<String> {
     .join("\n"))
 }
 
-/// quorate's figures, each with etcd's in parentheses.
 fn row(label: &str, samples: &[Sample]) -> String {
-    let cells = [Rate, P99, Cpu].map(|metric| {
-        format!(
-            "{} ({})",
-            metric.text(&samples[0]),
-            metric.text(&samples[1])
-        )
-    });
+    let cells = [Rate, P99, Cpu].map(|metric| metric.beside_etcd(samples));
     format!("{label} | {}", cells.join(" | "))
 }

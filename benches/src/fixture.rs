@@ -35,16 +35,12 @@ pub fn directory(key: usize) -> Path {
 /// A command that puts a value of `bytes`.
 #[must_use]
 pub fn put(path: Path, bytes: usize, ttl: Option<Duration>) -> Command {
-    Command {
-        client: None,
-        admitted: None,
-        operation: Operation::Put(Put {
-            path,
-            content: Content::Value(vec![b'x'; bytes].into()),
-            when: When::Always,
-            ttl,
-        }),
-    }
+    command(Operation::Put(Put {
+        path,
+        content: Content::Value(vec![b'x'; bytes].into()),
+        when: When::Always,
+        ttl,
+    }))
 }
 
 /// A command that removes a directory and its contents.
@@ -54,11 +50,7 @@ pub fn remove(path: Path) -> Command {
         path,
         scope: Scope::Tree,
     };
-    Command {
-        client: None,
-        admitted: None,
-        operation: Operation::Delete(delete),
-    }
+    command(Operation::Delete(delete))
 }
 
 /// A command that keeps history short, so that a long run measures the same as a short one.
@@ -69,10 +61,14 @@ pub fn short_history() -> Command {
         slice_bytes: 1 << 20,
         ..Settings::default()
     };
+    command(Operation::Configure(settings))
+}
+
+const fn command(operation: Operation) -> Command {
     Command {
         client: None,
         admitted: None,
-        operation: Operation::Configure(settings),
+        operation,
     }
 }
 

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use quorate::http::fuzzing::lenient_authority;
 use quorate::http::lenient::LenientStream;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite as _, Join, ReadBuf, Sink, join, sink};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEAD_BYTES: usize = 9;
@@ -31,7 +31,7 @@ pub fn http1(data: &[u8]) {
     };
     let [write_size, read_size] = sizes.map(|size| usize::from(size) + 1);
     let unread = RefCell::new(&[][..]);
-    let mut stream = LenientStream::new(Socket::new(&unread, write_size));
+    let mut stream = LenientStream::new(socket(&unread, write_size));
     for request in requests.split(|&byte| byte == SEPARATOR) {
         unread.replace(request);
         let received = read_all(&mut stream, read_size);
@@ -97,7 +97,7 @@ pub fn http2(data: &[u8]) {
     let [write_size, read_size] = sizes.map(|size| usize::from(size) + 1);
     let rewrite = |input: &[u8], write_size, read_size| {
         let unread = RefCell::new(input);
-        let mut stream = lenient_authority(Socket::new(&unread, write_size));
+        let mut stream = lenient_authority(socket(&unread, write_size));
         read_all(&mut stream, read_size)
     };
     let input = [PREFACE, frames].concat();
@@ -151,24 +151,26 @@ fn read_all(stream: &mut (impl AsyncRead + Unpin), read_size: usize) -> Vec<u8> 
     panic!("the adapter never reports the end of the input");
 }
 
-/// Delivers its input in pieces, with a pause after each, and discards its output.
-struct Socket<'a, 'b> {
+/// Delivers its input in pieces, with a pause after each.
+struct Pieces<'a, 'b> {
     unread: &'a RefCell<&'b [u8]>,
     piece_size: usize,
     pauses_next_read: bool,
 }
 
-impl<'a, 'b> Socket<'a, 'b> {
-    const fn new(unread: &'a RefCell<&'b [u8]>, piece_size: usize) -> Self {
-        Self {
-            unread,
-            piece_size,
-            pauses_next_read: false,
-        }
-    }
+/// A socket that discards its output.
+type Socket<'a, 'b> = Join<Pieces<'a, 'b>, Sink>;
+
+fn socket<'a, 'b>(unread: &'a RefCell<&'b [u8]>, piece_size: usize) -> Socket<'a, 'b> {
+    let pieces = Pieces {
+        unread,
+        piece_size,
+        pauses_next_read: false,
+    };
+    join(pieces, sink())
 }
 
-impl AsyncRead for Socket<'_, '_> {
+impl AsyncRead for Pieces<'_, '_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -182,24 +184,6 @@ impl AsyncRead for Socket<'_, '_> {
         buffer.put_slice(&unread[..length]);
         self.unread.replace(&unread[length..]);
         self.pauses_next_read = length > 0;
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Socket<'_, '_> {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Poll::Ready(Ok(bytes.len()))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 }

@@ -9,11 +9,7 @@ use crate::narrow::{below, narrow_command, stays_huge};
 pub(super) fn forge(receiver: &Member, from: NodeId, message: Message) -> (NodeId, Message) {
     let (bootstrap, raft) = (receiver.bootstrap(), receiver.replica().raft());
     let from = receiver.narrow_node_id(from);
-    let disk_of = |node| {
-        bootstrap
-            .founder(node)
-            .map(|initial_member| initial_member.disk)
-    };
+    let disk_of = |node| Some(bootstrap.founder(node)?.disk);
     let mut body = message.body;
     make_plausible(&mut body, raft);
     let term = near_term(message.term, raft);

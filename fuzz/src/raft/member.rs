@@ -119,19 +119,12 @@ impl Member {
 
     pub(super) fn change_membership(&mut self, now: Instant, change: MembershipChange) {
         let request = self.new_request();
-        self.driver
-            .replica
-            .handle_input(now, Input::ChangeMembership { request, change });
+        self.handle_input(now, Input::ChangeMembership { request, change });
     }
 
     pub(super) fn receive(&mut self, now: Instant, from: NodeId, message: Message) {
-        self.driver.replica.handle_input(
-            now,
-            Input::Receive {
-                from,
-                message: message.into(),
-            },
-        );
+        let message = message.into();
+        self.handle_input(now, Input::Receive { from, message });
     }
 
     /// Polls once, and adds a sent message to `network`. Returns whether there was an output.
@@ -195,9 +188,7 @@ impl Member {
         };
         self.received_snapshot = Some(snapshot);
         let store = Box::new(store);
-        self.driver
-            .replica
-            .handle_input(now, Input::SnapshotReceived { store });
+        self.handle_input(now, Input::SnapshotReceived { store });
         true
     }
 
@@ -205,9 +196,7 @@ impl Member {
         if let Some(slice) = self.requested_slices.pop() {
             let events = self.driver.disk.checkpoint.slices.get(&slice).cloned();
             let events = events.filter(|_| succeeds).ok_or(HistoryLost);
-            self.driver
-                .replica
-                .handle_input(now, Input::HistoryRead { slice, events });
+            self.handle_input(now, Input::HistoryRead { slice, events });
         }
     }
 

@@ -5,13 +5,14 @@
     reason = "the output of a failed test names the failing input"
 )]
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_core::rng::Rng;
 
-use crate::{TARGETS, Target};
+use crate::TARGETS;
 
 const RANDOM_INPUTS: usize = 400;
 
@@ -21,54 +22,40 @@ const TIME_MAX: Duration = Duration::from_secs(2);
 #[test]
 fn every_saved_input_passes() {
     for (name, target) in TARGETS {
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("corpus")
-            .join(name);
-        let files =
-            fs::read_dir(&corpus).unwrap_or_else(|error| panic!("{}: {error}", corpus.display()));
-        let mut paths: Vec<_> = files
-            .map(|file| file.expect("a readable entry").path())
-            .collect();
-        paths.sort();
-        assert!(!paths.is_empty(), "{name} must have a corpus");
-        for path in paths {
+        for (path, bytes) in read_corpus(name) {
             // If the test fails, the last path in its output is the failing input.
             println!("{}", path.display());
-            target(&fs::read(&path).expect("a readable file"));
+            target(&bytes);
         }
     }
 }
 
 #[test]
 fn codec_passes_random_inputs() {
-    run_random_inputs("codec");
+    run_random_inputs(crate::codec);
 }
 
 #[test]
 fn wal_passes_random_inputs() {
-    run_random_inputs("wal");
+    run_random_inputs(crate::wal);
 }
 
 #[test]
 fn raft_passes_random_inputs() {
-    run_random_inputs("raft");
+    run_random_inputs(crate::raft);
 }
 
 #[test]
 fn store_passes_random_inputs() {
-    run_random_inputs("store");
+    run_random_inputs(crate::store);
 }
 
 #[test]
 fn v2_passes_random_inputs() {
-    run_random_inputs("v2");
+    run_random_inputs(crate::v2);
 }
 
-fn run_random_inputs(name: &str) {
-    let (_, target): Target = TARGETS
-        .into_iter()
-        .find(|(candidate, _)| *candidate == name)
-        .expect("the target exists");
+fn run_random_inputs(target: fn(&[u8])) {
     let start = Instant::now();
     let mut rng = Rng::new(0x5eed);
     for round in 0..RANDOM_INPUTS {
@@ -79,7 +66,18 @@ fn run_random_inputs(name: &str) {
         let bytes: Vec<u8> = (0..length)
             .map(|_| rng.next_u64().to_le_bytes()[0])
             .collect();
-        println!("{name}: input {round} of {length} bytes");
+        println!("input {round} of {length} bytes");
         target(&bytes);
     }
+}
+
+pub(super) fn read_corpus(name: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(corpus.join(name)).expect(name) {
+        let path = entry.expect("a readable entry").path();
+        files.insert(path.clone(), fs::read(path).expect("a readable file"));
+    }
+    assert!(!files.is_empty(), "{name} must have a corpus");
+    files
 }

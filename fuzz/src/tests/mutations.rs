@@ -1,22 +1,16 @@
 //! Runs the targets that need structured input on their corpora, and on random mutations of them.
 //! Random bytes would not get past the first header.
 
-use std::fs;
-use std::path::Path;
-
 use quorate::v3::fuzzing::Method;
 use quorate_core::rng::Rng;
 
+use super::corpus::read_corpus;
+
 /// Runs `target` on each file of corpus `name`, and on about `rounds` mutations in all.
 fn run_mutations(name: &str, target: fn(&[u8]), rounds: usize) {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("corpus")
-        .join(name);
-    let files: Vec<_> = fs::read_dir(corpus).expect("the corpus exists").collect();
+    let files = read_corpus(name);
     let rounds = rounds / files.len();
-    for file in files {
-        let original =
-            fs::read(file.expect("the corpus can be listed").path()).expect("the file is readable");
+    for original in files.into_values() {
         target(&original);
         // Mutate only nonzero bytes, because most of a database page is unused.
         let offsets: Vec<usize> = (0..original.len())
@@ -70,10 +64,7 @@ fn v3_passes_mutated_inputs() {
 fn the_v3_corpus_has_valid_requests_in_both_formats() {
     const RECORD_SEPARATOR: u8 = 0x1e;
     let (mut json, mut protobuf) = (0, 0);
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/v3");
-    for file in fs::read_dir(corpus).expect("the corpus exists") {
-        let data =
-            fs::read(file.expect("the corpus can be listed").path()).expect("the file is readable");
+    for data in read_corpus("v3").into_values() {
         for record in data.split(|&byte| byte == RECORD_SEPARATOR) {
             let Some(body) = record.strip_prefix(b"Txn ") else {
                 continue;
