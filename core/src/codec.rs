@@ -277,6 +277,7 @@ mod tests {
                 payload: Payload::Command(Arc::new(command.clone())),
             })
             .collect();
+        let hint = HEADER_BYTES + size_hint(entries.iter().map(Entry::weight));
         let message = Message {
             birth: u128::MAX,
             from_disk: DiskId(u128::MAX),
@@ -290,10 +291,6 @@ mod tests {
             },
         };
         let bytes = encode_message(&message);
-        let MessageBody::Append { entries, .. } = &message.body else {
-            unreachable!("the message is an append");
-        };
-        let hint = HEADER_BYTES + size_hint(entries.iter().map(Entry::weight));
         assert!(
             bytes.len() <= hint,
             "{} bytes must fit the hint of {hint}",

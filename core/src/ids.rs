@@ -132,10 +132,12 @@ pub struct ChangeId {
 
 impl ChangeId {
     /// The position before the first change.
-    pub const ZERO: Self = Self {
-        revision: V2Index::ZERO,
-        sub: 0,
-    };
+    pub const ZERO: Self = Self::first_of(V2Index::ZERO);
+
+    /// The first change of the command at `revision`.
+    pub(crate) const fn first_of(revision: V2Index) -> Self {
+        Self { revision, sub: 0 }
+    }
 
     /// The v2 index of a v2-visible change.
     #[must_use]

@@ -38,7 +38,6 @@ impl Rng {
 mod tests {
     use super::*;
 
-    /// Reference vector of `SplitMix64` for seed 1234567.
     #[test]
     fn the_output_matches_the_reference_vector() {
         let mut rng = Rng::new(1_234_567);

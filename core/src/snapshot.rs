@@ -300,10 +300,7 @@ mod tests {
     use crate::ids::{ChangeId, V2Index};
 
     fn slice(revision: u64, bytes: Option<u64>) -> SliceFile {
-        let id = ChangeId {
-            revision: V2Index(revision),
-            sub: 0,
-        };
+        let id = ChangeId::first_of(V2Index(revision));
         SliceFile { id, bytes }
     }
 
@@ -408,12 +405,10 @@ mod tests {
             slice_chunk(0, 2, b"cd"),
             slice_chunk(2, 0, b"xyz"),
             slice_chunk(3, 0, b"yz"),
+            rows(&["a", "b"]),
         ] {
-            assembly.accept(frame).expect("the next chunk is accepted");
+            assembly.accept(frame).expect("the next frame is accepted");
         }
-        assembly
-            .accept(rows(&["a", "b"]))
-            .expect("ascending rows are accepted");
         let SnapshotReply::From { cursor, .. } = assembly.resume() else {
             panic!("the transfer must resume");
         };

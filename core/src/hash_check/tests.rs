@@ -176,12 +176,9 @@ fn equal_states_are_compared_despite_lag_and_loss() {
         cluster.members[2].lag = 30_000;
         cluster.run(30);
         cluster.assert_alarms(&[0, 1, 2], &[]);
-        assert!(
-            cluster
-                .members
-                .iter()
-                .all(|member| member.compared.len() == 2)
-        );
+        for member in &cluster.members {
+            assert_eq!(member.compared.len(), 2);
+        }
     }
 }
 
@@ -197,12 +194,9 @@ fn an_idle_cluster_is_compared_once_without_an_interval() {
     cluster.members[2].is_down = false;
     cluster.run(3);
     assert_eq!(cluster.members[0].compared.len(), 2);
-    assert!(
-        cluster
-            .members
-            .iter()
-            .all(|member| member.check.deadline().is_none())
-    );
+    for member in &cluster.members {
+        assert_eq!(member.check.deadline(), None);
+    }
 }
 
 #[test]

@@ -296,14 +296,10 @@ mod tests {
         }
         assert_eq!(disk.queued_count(), 2);
         disk.complete(WriteSeq(1));
-        assert_eq!(
-            disk.pop_ready_message(hard_state(2)),
-            Some((NodeId(2), Term(8), reply()))
-        );
-        assert_eq!(
-            disk.pop_ready_message(hard_state(2)),
-            Some((NodeId(3), Term(8), reply()))
-        );
+        for peer in [2, 3] {
+            let expected = (NodeId(peer), Term(8), reply());
+            assert_eq!(disk.pop_ready_message(hard_state(2)), Some(expected));
+        }
     }
 
     #[test]

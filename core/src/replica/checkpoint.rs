@@ -194,12 +194,9 @@ impl Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{Index, Term};
+    use crate::ids::id;
 
-    const APPLIED: LogId = LogId {
-        term: Term(1),
-        index: Index(9),
-    };
+    const APPLIED: LogId = id(1, 9);
 
     fn seconds(n: u64) -> Instant {
         Instant::default() + Duration::from_secs(n)

@@ -121,7 +121,6 @@ impl Ticket {
         self.if_valid(vec![Op::Delete(delete)], Vec::new())
     }
 
-    /// A transaction that runs `success` if the ticket is valid, and otherwise `failure`.
     pub(super) fn if_valid(&self, success: Vec<Op>, failure: Vec<Op>) -> Request {
         let compare = Compare {
             keys: self.keys(),

@@ -253,10 +253,8 @@ impl Store {
                         index,
                     );
                     // A tombstone is kept only while its deletion is in history.
-                    let floor = self.history.first_row().unwrap_or(ChangeId {
-                        revision: v2_index.next(),
-                        sub: 0,
-                    });
+                    let next = ChangeId::first_of(v2_index.next());
+                    let floor = self.history.first_row().unwrap_or(next);
                     *budget = budget.saturating_sub(1 + self.tombstones.retire(tracker, floor));
                     self.backlog.recorded = v2_index;
                     return true;

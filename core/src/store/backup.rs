@@ -382,10 +382,7 @@ impl RowBuilder {
             self.deferred.insert(RowKey::Lease(id), Row::Lease(row));
             NonZeroU64::new(id.0)
         });
-        let change = |index| ChangeId {
-            revision: V2Index(index),
-            sub: 0,
-        };
+        let change = |index| ChangeId::first_of(V2Index(index));
         Ok((
             Changed::new(change(node.created), change(node.modified)),
             lease,

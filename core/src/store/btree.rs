@@ -612,16 +612,14 @@ mod tests {
     fn assert_equal(tree: &BTree<Vec<u8>, u16>, model: &BTreeMap<Vec<u8>, u16>) {
         check_shape(&tree.root);
         assert!(tree.iter().map(|(key, value)| (key, value)).eq(model));
+        let mut bytes = 0;
         for (rank, (key, value)) in model.iter().enumerate() {
             assert_eq!((tree.get(key), tree.rank(key)), (Some(value), rank));
             assert_eq!(tree.nth(rank), Some(&(key.clone(), *value)));
-        }
-        assert_eq!(tree.nth(model.len()), None);
-        let mut bytes = 0;
-        for (rank, (key, value)) in model.iter().enumerate() {
             assert_eq!(tree.bytes_before(rank), bytes);
             bytes += key.byte_size() + value.byte_size();
         }
+        assert_eq!(tree.nth(model.len()), None);
         assert_eq!(tree.bytes_before(model.len()), bytes);
     }
 

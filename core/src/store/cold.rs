@@ -189,10 +189,7 @@ mod tests {
     const SLOTS: usize = 4;
 
     fn slice(revision: u64) -> SliceId {
-        ChangeId {
-            revision: V2Index(revision),
-            sub: 0,
-        }
+        ChangeId::first_of(V2Index(revision))
     }
 
     fn watch(id: u64) -> WatchId {

@@ -156,14 +156,8 @@ impl Key {
 
     pub(super) const fn changed(&self) -> Changed {
         Changed::new(
-            ChangeId {
-                revision: self.created,
-                sub: 0,
-            },
-            ChangeId {
-                revision: self.modified,
-                sub: 0,
-            },
+            ChangeId::first_of(self.created),
+            ChangeId::first_of(self.modified),
         )
     }
 

@@ -292,7 +292,6 @@ pub(super) fn hash_and_size_with(
     (XxHash3_128::oneshot(scratch), length)
 }
 
-/// Returns the hash contribution of a row that is already encoded.
 pub(super) fn hash_encoded(key: &RowKey, row: &[u8], scratch: &mut Vec<u8>) -> u128 {
     hash_and_size_with(key, scratch, |bytes| bytes.extend_from_slice(row)).0
 }

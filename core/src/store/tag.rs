@@ -62,35 +62,22 @@ pub(super) struct Meta {
 
 impl Meta {
     pub(super) const fn of(kv: &KeyValue) -> Self {
-        let KeyValue {
-            create_revision,
-            mod_revision,
-            version,
-            lease,
-            ..
-        } = *kv;
         Self {
-            create_revision,
-            mod_revision,
-            version,
-            lease,
+            create_revision: kv.create_revision,
+            mod_revision: kv.mod_revision,
+            version: kv.version,
+            lease: kv.lease,
         }
     }
 
     pub(super) const fn to_kv(self, key: Value, value: Value) -> KeyValue {
-        let Self {
-            create_revision,
-            mod_revision,
-            version,
-            lease,
-        } = self;
         KeyValue {
             key,
             value,
-            create_revision,
-            mod_revision,
-            version,
-            lease,
+            create_revision: self.create_revision,
+            mod_revision: self.mod_revision,
+            version: self.version,
+            lease: self.lease,
         }
     }
 

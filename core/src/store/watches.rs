@@ -442,10 +442,7 @@ impl Watches {
     /// Drops what is cached of purged history, including slices whose reads have ended since.
     fn forget_purged(&mut self, store: &Store) {
         if store.last_purge().is_some() {
-            let first = store.history.first_row().unwrap_or(SliceId {
-                revision: store.revision().next(),
-                sub: 0,
-            });
+            let first = store.history.first_row().unwrap_or(store.next_change());
             self.cold.forget_before(first);
             self.indexes.forget_before(first);
         }

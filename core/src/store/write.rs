@@ -299,10 +299,7 @@ impl Store {
     }
 
     pub(super) const fn next_change(&self) -> ChangeId {
-        ChangeId {
-            revision: self.v2_index.next(),
-            sub: 0,
-        }
+        ChangeId::first_of(self.v2_index.next())
     }
 
     /// Creates a private lease, if `ttl` is set, for the node created by `created`. The lease ID is

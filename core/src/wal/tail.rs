@@ -123,8 +123,7 @@ mod tests {
 
     use super::*;
     use crate::ids::{WriteSeq, id};
-    use crate::protocol::HardState;
-    use crate::protocol::Payload;
+    use crate::protocol::{HardState, Payload};
     use crate::time::ClusterTime;
     use crate::wal::Damage;
 

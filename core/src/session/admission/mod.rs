@@ -781,7 +781,6 @@ impl ChargeKind {
     }
 }
 
-/// `part` as a percentage of `whole`, capped at 100.
 fn percent(part: usize, whole: usize) -> u32 {
     u32::try_from(part / (whole / 100).max(1)).map_or(100, |it| it.min(100))
 }

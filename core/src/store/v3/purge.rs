@@ -116,10 +116,7 @@ impl Store {
 
     /// Drops all tombstones. They predate the first revision, and hold the names of removed keys.
     fn retire_tombstones(&mut self, budget: &mut usize) -> bool {
-        let floor = ChangeId {
-            revision: self.v2_index.next(),
-            sub: 0,
-        };
+        let floor = ChangeId::first_of(self.v2_index.next());
         while *budget > 0 {
             match self.tombstones.retire(&mut self.tracker, floor) {
                 0 => return true,
