@@ -38,11 +38,20 @@ struct Limits {
 }
 
 impl Limits {
-    const NO_FAULTS: Self = Self {
-        wipes: 0,
-        crashes: 0,
+    /// Enough for the tests that choose each event themselves.
+    const SCRIPTED: Self = Self {
+        wipes: 2,
+        crashes: 1,
         challenges: u64::MAX,
     };
+
+    const fn one_wipe(challenges: u64) -> Self {
+        Self {
+            wipes: 1,
+            crashes: 0,
+            challenges,
+        }
+    }
 }
 
 #[derive(Clone, Hash)]
@@ -97,13 +106,9 @@ const NOW: Instant = Instant(1);
 
 impl World {
     fn new(size: usize, limits: Limits) -> Self {
-        let identities: Vec<_> = (0..size).map(|position| identity(position, 0)).collect();
-        let listed: BTreeSet<_> = identities
-            .iter()
-            .map(|identity| identity.name.clone())
-            .collect();
-        let members = identities.into_iter().map(|identity| Member {
-            bootstrap: start(&identity, &listed, BootstrapState::default()),
+        let identities = (0..size).map(|position| identity(position, 0));
+        let members = identities.map(|identity| Member {
+            bootstrap: start(&identity, size, BootstrapState::default()),
             identity,
             disk: BootstrapState::default(),
             write_in_flight: None,
@@ -200,10 +205,7 @@ impl World {
                 let member = &mut self.members[position];
                 let Handshake { challenge, peer } = member.handshakes.remove(nth);
                 member.verified_disks.insert(peer.name.clone(), peer.disk);
-                member.bootstrap.step(BootstrapInput::Handshake {
-                    challenge,
-                    founder: peer,
-                });
+                member.bootstrap.step(handshake(challenge, peer));
                 position
             }
             Event::Deliver(packet) => {
@@ -251,9 +253,9 @@ impl World {
     }
 
     fn restart(&mut self, position: usize) {
-        let listed = (0..self.members.len()).map(name).collect();
+        let size = self.members.len();
         let member = &mut self.members[position];
-        member.bootstrap = start(&member.identity, &listed, member.disk.clone());
+        member.bootstrap = start(&member.identity, size, member.disk.clone());
         member.write_in_flight = None;
         member.handshakes.clear();
         member.challenges = 0;
@@ -357,6 +359,10 @@ impl Packet {
     }
 }
 
+const fn handshake(challenge: u64, founder: MemberIdentity) -> BootstrapInput {
+    BootstrapInput::Handshake { challenge, founder }
+}
+
 fn digest(value: &impl Hash) -> u64 {
     let mut hasher = Xxh3::new();
     value.hash(&mut hasher);
@@ -383,12 +389,12 @@ fn identity(position: usize, generation: u128) -> MemberIdentity {
     }
 }
 
-fn start(own: &MemberIdentity, listed: &BTreeSet<String>, state: BootstrapState) -> Bootstrap {
+fn start(own: &MemberIdentity, size: usize, state: BootstrapState) -> Bootstrap {
     let interval = Duration::from_secs(1);
     Bootstrap::new(
         String::from("token"),
         own.clone(),
-        listed.clone(),
+        (0..size).map(name).collect(),
         state,
         interval,
         Instant(0),
@@ -420,41 +426,20 @@ fn search(start: World, states_max: usize) -> usize {
 
 #[test]
 fn two_members_are_safe_in_every_order() {
-    let states = search(
-        World::new(
-            2,
-            Limits {
-                wipes: 1,
-                crashes: 0,
-                challenges: 2,
-            },
-        ),
-        usize::MAX,
-    );
+    let states = search(World::new(2, Limits::one_wipe(2)), usize::MAX);
     assert!(states > 5000, "only {states} states were explored");
 }
 
 #[test]
 fn three_members_are_safe_in_many_orders() {
-    let mut world = World::new(
-        3,
-        Limits {
-            wipes: 1,
-            crashes: 0,
-            challenges: 3,
-        },
-    );
+    let mut world = World::new(3, Limits::one_wipe(3));
     world.completes_immediately = true;
     assert!(search(world, 8_000) >= 8_000);
 }
 
 /// Three members that have stored the same record. No confirmation has arrived yet.
 fn three_members_with_a_record() -> World {
-    let limits = Limits {
-        wipes: 2,
-        ..Limits::NO_FAULTS
-    };
-    let mut world = World::new(3, limits);
+    let mut world = World::new(3, Limits::SCRIPTED);
     world.completes_immediately = true;
     (0..3).for_each(|member| challenge_peers(&mut world, member));
     world
@@ -539,13 +524,7 @@ fn a_final_record_is_not_adopted_from_a_disk_that_has_been_replaced() {
 
 #[test]
 fn a_single_member_initializes_and_stays_initialized() {
-    let mut world = World::new(
-        1,
-        Limits {
-            crashes: 1,
-            ..Limits::NO_FAULTS
-        },
-    );
+    let mut world = World::new(1, Limits::SCRIPTED);
     world.apply(Event::Persist(0));
     world.apply(Event::Persist(0));
     let initialized = world.members[0]
@@ -563,13 +542,7 @@ fn a_single_member_initializes_and_stays_initialized() {
 
 #[test]
 fn a_single_member_initializes_after_a_crash_between_its_two_writes() {
-    let mut world = World::new(
-        1,
-        Limits {
-            crashes: 1,
-            ..Limits::NO_FAULTS
-        },
-    );
+    let mut world = World::new(1, Limits::SCRIPTED);
     world.apply(Event::Persist(0));
     world.apply(Event::Crash(0));
     world.apply(Event::Persist(0));
@@ -578,7 +551,7 @@ fn a_single_member_initializes_after_a_crash_between_its_two_writes() {
 
 #[test]
 fn a_member_reports_which_peers_it_waits_for() {
-    let mut world = World::new(3, Limits::NO_FAULTS);
+    let mut world = World::new(3, Limits::SCRIPTED);
     assert_eq!(world.members[0].bootstrap.waiting_for(), ["n1", "n2"]);
     world.apply(Event::Challenge { member: 0, peer: 2 });
     world.apply(Event::Handshake { member: 0, nth: 0 });
@@ -594,13 +567,7 @@ fn a_member_reports_which_peers_it_waits_for() {
 
 #[test]
 fn an_older_handshake_that_ends_later_is_ignored() {
-    let mut world = World::new(
-        2,
-        Limits {
-            wipes: 1,
-            ..Limits::NO_FAULTS
-        },
-    );
+    let mut world = World::new(2, Limits::SCRIPTED);
     world.apply(Event::Challenge { member: 0, peer: 1 });
     world.apply(Event::Wipe(1));
     world.apply(Event::Challenge { member: 0, peer: 1 });
@@ -617,18 +584,11 @@ fn an_older_handshake_that_ends_later_is_ignored() {
 
 #[test]
 fn unknown_peers_and_copied_disks_are_reported() {
-    let listed = BTreeSet::from([name(0), name(1), name(2)]);
-    let mut bootstrap = start(&identity(0, 0), &listed, BootstrapState::default());
-    bootstrap.step(BootstrapInput::Handshake {
-        challenge: 1,
-        founder: identity(7, 0),
-    });
+    let mut bootstrap = start(&identity(0, 0), 3, BootstrapState::default());
+    bootstrap.step(handshake(1, identity(7, 0)));
     let mut copy = identity(1, 0);
     copy.disk = identity(0, 0).disk;
-    bootstrap.step(BootstrapInput::Handshake {
-        challenge: 2,
-        founder: copy,
-    });
+    bootstrap.step(handshake(2, copy));
     let not_listed = InitialClusterError::NotListed { member: name(7) };
     assert_eq!(
         bootstrap.poll(NOW),
@@ -643,14 +603,10 @@ fn unknown_peers_and_copied_disks_are_reported() {
 
 #[test]
 fn a_confirmation_is_repeated_until_initialization() {
-    let mut world = World::new(2, Limits::NO_FAULTS);
-    for event in [
-        Event::Challenge { member: 0, peer: 1 },
-        Event::Handshake { member: 0, nth: 0 },
-        Event::Persist(0),
-    ] {
-        world.apply(event);
-    }
+    let mut world = World::new(2, Limits::SCRIPTED);
+    world.apply(Event::Challenge { member: 0, peer: 1 });
+    world.apply(Event::Handshake { member: 0, nth: 0 });
+    world.apply(Event::Persist(0));
     let bootstrap = &mut world.members[0].bootstrap;
     let due = bootstrap.deadline().expect("a retry is scheduled");
     assert_eq!(bootstrap.poll(Instant(due.0 - 1)), None);
@@ -663,16 +619,10 @@ fn a_confirmation_is_repeated_until_initialization() {
 
 #[test]
 fn errors_about_unknown_peers_are_limited_in_number() {
-    let listed: BTreeSet<_> = (0..2).map(name).collect();
-    let mut bootstrap = start(&identity(0, 0), &listed, BootstrapState::default());
+    let mut bootstrap = start(&identity(0, 0), 2, BootstrapState::default());
     let mut errors = 0;
     for generation in 0..1000 {
-        let identity = identity(7, generation);
-        let challenge = 1;
-        bootstrap.step(BootstrapInput::Handshake {
-            challenge,
-            founder: identity,
-        });
+        bootstrap.step(handshake(1, identity(7, generation)));
         while bootstrap.poll(NOW).is_some() {
             errors += 1;
         }

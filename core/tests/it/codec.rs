@@ -19,15 +19,18 @@ use quorate_core::snapshot::{
     Cursor, SliceFile, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply,
 };
 use quorate_core::store::{
-    Append, AuthEdit, ClientRequest, Command, Compare, Content, Delete, Operation, Path, Publish,
-    Put, Role, Scope, Settings, User, Value, When,
+    Append, AuthEdit, ClientRequest, Command, Compare, Content, Delete, Operation, Publish, Role,
+    Scope, Settings, User, Value, When,
 };
 use quorate_core::{
     BootstrapRecord, ChangeId, ClusterTime, DiskId, Duration, Index, LogId, MemberIdentity, NodeId,
     Term, V2Index,
 };
 
-use crate::fixtures::{add_learner, command, id, identity, peer_urls, random_index};
+use crate::fixtures::{
+    add_learner, append, command, id, identity, path, peer_urls, random_index, set_value, v2_put,
+    with_id,
+};
 use crate::golden::{assert_golden, hex, testdata};
 
 /// Where a frame's header has the length of its body. The version and the tag come before it.
@@ -236,21 +239,13 @@ fn payloads() -> Vec<(&'static str, Payload)> {
 }
 
 fn commands() -> Vec<(&'static str, Command)> {
-    let path = || Path::root().child(b"a").child(b"b");
     let value = || Value::from("v");
-    let put = |content, when, ttl| {
-        Operation::Put(Put {
-            path: path(),
-            content,
-            when,
-            ttl,
-        })
-    };
+    let put = |content, when, ttl| v2_put("/a/b", content, when, ttl);
     let delete = |scope| {
-        Operation::Delete(Delete {
-            path: path(),
+        command(Operation::Delete(Delete {
+            path: path("/a/b"),
             scope,
-        })
+        }))
     };
     let compare = || Compare {
         value: Some(value()),
@@ -265,19 +260,19 @@ fn commands() -> Vec<(&'static str, Command)> {
         id: Value::from("id"),
         since: Index(300),
     };
+    let set = || set_value("/a/b", "v");
     let with_request_id = |client| Command {
         client: Some(client),
-        admitted: None,
-        operation: put(Content::Value(value()), When::Always, None),
+        ..set()
     };
     let admitted = |client| Command {
         client,
         admitted: Some(Index(300)),
-        operation: put(Content::Value(value()), When::Always, None),
+        ..set()
     };
     let ttl = Some(Duration::new(5, 6));
     let append = Append {
-        directory: path(),
+        directory: path("/a/b"),
         value: None,
         ttl,
     };
@@ -303,28 +298,22 @@ fn commands() -> Vec<(&'static str, Command)> {
     vec![
         (
             "Put Value Always",
-            command(put(Content::Value(value()), When::Always, ttl)),
+            put(Content::Value(value()), When::Always, ttl),
         ),
         (
             "Put Directory Missing",
-            command(put(Content::Directory, When::Missing, None)),
+            put(Content::Directory, When::Missing, None),
         ),
-        (
-            "Put Kept Exists",
-            command(put(Content::Kept, When::Exists, ttl)),
-        ),
+        ("Put Kept Exists", put(Content::Kept, When::Exists, ttl)),
         (
             "Put Value Matches",
-            command(put(Content::Value(value()), When::Matches(compare()), None)),
+            put(Content::Value(value()), When::Matches(compare()), None),
         ),
         ("Append", command(Operation::Append(append))),
-        ("Delete Key", command(delete(Scope::Key))),
-        (
-            "Delete EmptyDirectory",
-            command(delete(Scope::EmptyDirectory)),
-        ),
-        ("Delete Tree", command(delete(Scope::Tree))),
-        ("Delete Matches", command(delete(Scope::Matches(compare())))),
+        ("Delete Key", delete(Scope::Key)),
+        ("Delete EmptyDirectory", delete(Scope::EmptyDirectory)),
+        ("Delete Tree", delete(Scope::Tree)),
+        ("Delete Matches", delete(Scope::Matches(compare()))),
         (
             "Configure",
             command(Operation::Configure(Settings::default())),
@@ -336,10 +325,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             "Admitted Opaque",
             admitted(Some(ClientRequest::Opaque(Value::from("id")))),
         ),
-        (
-            "Opaque",
-            with_request_id(ClientRequest::Opaque(Value::from("id"))),
-        ),
+        ("Opaque", with_id("id", set())),
         ("Numbered", with_request_id(numbered)),
         ("Passed", with_request_id(forwarded)),
     ]
@@ -402,12 +388,16 @@ fn snapshot_replies() -> Vec<(&'static str, SnapshotReply)> {
 }
 
 fn append_message(payload: Payload) -> Message {
-    message(MessageBody::Append {
-        previous: id(6, 3),
-        entries: [entry(7, payload)].into(),
-        committed: Index(4),
-        round: 0,
-    })
+    message(append(id(6, 3), &[entry(7, payload)], 4))
+}
+
+fn messages() -> Vec<(String, Message)> {
+    let bodies = format_1_bodies().into_iter().chain(format_2_bodies());
+    let mut messages = Vec::from_iter(bodies.map(|(name, body)| (name.to_owned(), message(body))));
+    for (name, payload) in payloads() {
+        messages.push((format!("Append {name}"), append_message(payload)));
+    }
+    messages
 }
 
 /// These bytes are stored on disk and exchanged between versions. Any change needs a new
@@ -418,14 +408,8 @@ fn the_encoding_is_stable() {
     let mut line = |name: &str, bytes: &[u8]| {
         writeln!(text, "{name}: {}", hex(bytes)).unwrap();
     };
-    for (name, body) in format_1_bodies().into_iter().chain(format_2_bodies()) {
-        line(name, &encode_message(&message(body)));
-    }
-    for (name, payload) in payloads() {
-        line(
-            &format!("Append {name}"),
-            &encode_message(&append_message(payload)),
-        );
+    for (name, message) in messages() {
+        line(&name, &encode_message(&message));
     }
     for (name, frame) in snapshot_frames() {
         line(&format!("Snapshot {name}"), &encode_snapshot(&frame));
@@ -438,28 +422,13 @@ fn the_encoding_is_stable() {
 
 #[test]
 fn every_variant_round_trips() {
-    for (name, body) in format_1_bodies().into_iter().chain(format_2_bodies()) {
-        let message = message(body);
-        assert_eq!(
-            decode_message(&encode_message(&message)),
-            Ok(message),
-            "{name}"
-        );
-    }
-    for (name, payload) in payloads() {
-        let append = append_message(payload);
-        assert_eq!(
-            decode_message(&encode_message(&append)),
-            Ok(append),
-            "{name}"
-        );
+    for (name, message) in messages() {
+        let bytes = encode_message(&message);
+        assert_eq!(decode_message(&bytes), Ok(message), "{name}");
     }
     for (name, frame) in snapshot_frames() {
-        assert_eq!(
-            decode_snapshot(&encode_snapshot(&frame)),
-            Ok(frame),
-            "{name}"
-        );
+        let bytes = encode_snapshot(&frame);
+        assert_eq!(decode_snapshot(&bytes), Ok(frame), "{name}");
     }
     for (name, reply) in snapshot_replies() {
         let bytes = encode_snapshot_reply(&reply);
@@ -526,7 +495,7 @@ fn a_frame_with_a_wrong_tag_length_or_version_is_refused() {
 /// Entries with a gap or with decreasing terms never reach Raft.
 #[test]
 fn entries_that_are_not_consecutive_are_malformed() {
-    let entries = |ids: &[LogId]| {
+    let entries = |ids: &[LogId]| -> Vec<_> {
         let entry = |&id| Entry {
             id,
             ..entry(1, Payload::Empty)
@@ -541,12 +510,7 @@ fn entries_that_are_not_consecutive_are_malformed() {
         (id(6, 2), &[id(7, 3), id(8, 2)]),
         (id(u64::MAX, 2), &[id(0, 2)]),
     ] {
-        let append = message(MessageBody::Append {
-            previous,
-            entries: entries(ids),
-            committed: Index(0),
-            round: 0,
-        });
+        let append = message(append(previous, &entries(ids), 0));
         let found = decode_message(&encode_message(&append));
         assert_eq!(found, Err(DecodeError::Malformed), "{previous} {ids:?}");
     }

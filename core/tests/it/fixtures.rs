@@ -4,9 +4,14 @@ use quorate_core::membership::{Identity, MembershipChange, MembershipError};
 use quorate_core::raft::{AppendOutcome, Entry, MessageBody};
 use quorate_core::rng::Rng;
 use quorate_core::store::{
-    ClientRequest, Command, Content, Delete, Operation, Path, Put, Refusal, Scope, Value, When,
+    ClientRequest, Command, Content, Delete, Operation, Path, Put, Refusal, Scope, Settings, Value,
+    When,
 };
-use quorate_core::{DiskId, Duration, Index, LogId, NodeId, RequestError, Term};
+use quorate_core::{DiskId, Duration, Index, LogId, MemberIdentity, NodeId, RequestError, Term};
+
+pub(crate) const PRE_VOTE_GRANTED: MessageBody = MessageBody::PreVoteReply { granted: true };
+pub(crate) const VOTE_GRANTED: MessageBody = MessageBody::VoteReply { granted: true };
+pub(crate) const VOTE_REJECTED: MessageBody = MessageBody::VoteReply { granted: false };
 
 pub(crate) const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -33,7 +38,6 @@ pub(crate) const fn next_id(last: LogId) -> LogId {
     id(last.index.0 + 1, last.term.0)
 }
 
-/// A leader's request to append `entries` after `previous`.
 pub(crate) fn append(previous: LogId, entries: &[Entry], committed: u64) -> MessageBody {
     MessageBody::Append {
         previous,
@@ -85,7 +89,6 @@ pub(crate) fn with_id(id: &str, command: Command) -> Command {
     }
 }
 
-/// A v2 put in its general form.
 pub(crate) fn v2_put(key: &str, content: Content, when: When, ttl: Option<Duration>) -> Command {
     command(Operation::Put(Put {
         path: path(key),
@@ -95,7 +98,6 @@ pub(crate) fn v2_put(key: &str, content: Content, when: When, ttl: Option<Durati
     }))
 }
 
-/// Sets a v2 key to a one-byte value.
 pub(crate) fn set(key: &str) -> Command {
     set_value(key, "x")
 }
@@ -119,11 +121,18 @@ pub(crate) fn delete_key(key: &str) -> Command {
     }))
 }
 
-/// Deletes a v2 key, or a directory with its contents.
 pub(crate) fn delete_tree(key: &str) -> Command {
     command(Operation::Delete(Delete {
         path: path(key),
         scope: Scope::Tree,
+    }))
+}
+
+/// Sets the size of history slices, and resets all other settings.
+pub(crate) fn set_slice_bytes(slice_bytes: u64) -> Command {
+    command(Operation::Configure(Settings {
+        slice_bytes,
+        ..Settings::default()
     }))
 }
 
@@ -133,6 +142,16 @@ pub(crate) fn peer_urls(number: u64) -> Vec<String> {
 
 pub(crate) fn identity(number: u64) -> Identity {
     Identity::new(format!("m{number}"), DiskId(number.into()), [7; 32])
+}
+
+pub(crate) fn member_identity(number: u64) -> MemberIdentity {
+    let identity = identity(number);
+    MemberIdentity {
+        name: identity.name,
+        peer_urls: peer_urls(number),
+        disk: identity.disk,
+        key: identity.key,
+    }
 }
 
 /// Adds member `number`, which becomes a voter once it has caught up.

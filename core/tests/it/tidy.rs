@@ -36,10 +36,7 @@ fn walk(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).expect("a readable directory") {
         let path = entry.expect("a readable entry").path();
-        let name = path
-            .file_name()
-            .and_then(|name| name.to_str())
-            .unwrap_or_default();
+        let name = path.file_name().unwrap_or_default();
         if path.is_dir() {
             if name != "target" && name != ".git" {
                 found.extend(walk(&path));
@@ -109,10 +106,7 @@ fn core_does_not_use_the_standard_library() {
 #[test]
 fn unsafe_code_is_forbidden_in_every_crate() {
     for (path, text) in sources() {
-        let name = path
-            .file_name()
-            .and_then(|name| name.to_str())
-            .unwrap_or_default();
+        let name = path.file_name().unwrap_or_default();
         let in_src = path.parent().is_some_and(|parent| parent.ends_with("src"));
         if in_src && (name == "lib.rs" || name == "main.rs") {
             assert!(

@@ -8,8 +8,8 @@ use quorate_core::raft::Message;
 use quorate_core::replica::{Input, Reply};
 use quorate_core::store::{Command, Consistency, Store};
 use quorate_core::{
-    Config, DiskId, Duration, Instant, NodeId, RecoveredState, Replica, RequestError, RequestId,
-    codec,
+    Config, DiskId, Duration, Instant, NodeId, Policy, RecoveredState, Replica, RequestError,
+    RequestId, codec,
 };
 
 use super::member::{Member, START, Setup, bootstrap_record};
@@ -62,14 +62,10 @@ impl Cluster {
         Self::with_setup(size, &Setup::with_format(format_max))
     }
 
-    pub(crate) fn with_config(size: u64, config: Config) -> Self {
-        Self::with_setup(
-            size,
-            &Setup {
-                config,
-                ..Setup::with_format(ClusterFormat::LATEST)
-            },
-        )
+    pub(crate) fn with_checkpoint_bytes(size: u64, checkpoint_bytes: usize) -> Self {
+        let mut setup = Setup::with_format(ClusterFormat::LATEST);
+        setup.config.checkpoint_bytes = checkpoint_bytes;
+        Self::with_setup(size, &setup)
     }
 
     pub(crate) fn with_setup(size: u64, setup: &Setup) -> Self {
@@ -193,11 +189,19 @@ impl Cluster {
             .expect("the pattern has one name per running member")
     }
 
-    /// Passes an input to a member, unless it is stopped.
     pub(crate) fn input(&mut self, id: NodeId, input: Input) {
         if self.running.contains(&id) {
             self.member(id).input(input);
         }
+    }
+
+    pub(crate) fn receive(&mut self, from: NodeId, to: NodeId, message: Message) {
+        let message = message.into();
+        self.input(to, Input::Receive { from, message });
+    }
+
+    pub(crate) fn update_policy(&mut self, id: NodeId, change: impl FnOnce(&mut Policy)) {
+        self.member(id).update_policy(change);
     }
 
     /// Lets `submit` make a request at `member`, without waiting for the reply.
@@ -304,13 +308,7 @@ impl Cluster {
         }
         is_busy |= !arrived.is_empty();
         for (Link { from, to, .. }, message) in arrived {
-            self.input(
-                to,
-                Input::Receive {
-                    from,
-                    message: message.into(),
-                },
-            );
+            self.receive(from, to, message);
         }
         is_busy
     }
@@ -357,7 +355,7 @@ impl Cluster {
 
     /// Transfers the last checkpoint of member `from`, which takes no time.
     fn send_snapshot(&mut self, from: NodeId, to: NodeId) {
-        let store = Box::new(self.member(from).load_checkpoint());
+        let store = Box::new(self.member(from).disk.checkpoint.load().unwrap());
         let last = store.applied();
         self.input(to, Input::SnapshotReceived { store });
         self.input(

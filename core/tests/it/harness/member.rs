@@ -7,13 +7,13 @@ use quorate_core::replica::{Input, Output};
 use quorate_core::store::v3::Call;
 use quorate_core::store::{Command, Consistency, Filter, Query, Store};
 use quorate_core::{
-    BootstrapRecord, Config, Duration, Failover, HardState, Instant, MemberIdentity, NodeId,
-    Policy, RecoveredState, Replica, RequestId, V2Index, WatchId, WriteSeq,
+    BootstrapRecord, Config, Duration, Failover, HardState, Instant, NodeId, Policy,
+    RecoveredState, Replica, RequestError, RequestId, V2Index, WatchId, WriteSeq,
 };
 use quorate_core_testing::{Checkpoint, Disk, Driver};
 
 use super::outputs::Outputs;
-use crate::fixtures::{identity, path, peer_urls};
+use crate::fixtures::{member_identity, path};
 
 /// The clock's value when a test starts: 1,000 seconds.
 pub(super) const START: Instant = Instant(1_000_000_000_000);
@@ -67,15 +67,7 @@ impl Setup {
 }
 
 pub(super) fn bootstrap_record(size: u64) -> BootstrapRecord {
-    let members = (1..=size).map(|number| {
-        let identity = identity(number);
-        MemberIdentity {
-            name: identity.name,
-            peer_urls: peer_urls(number),
-            disk: identity.disk,
-            key: identity.key,
-        }
-    });
+    let members = (1..=size).map(member_identity);
     BootstrapRecord::new("test".into(), members.collect())
 }
 
@@ -160,13 +152,6 @@ impl Member {
         self.replica.store()
     }
 
-    pub(super) fn load_checkpoint(&self) -> Store {
-        self.disk
-            .checkpoint
-            .load()
-            .expect("a member starts with a checkpoint")
-    }
-
     /// Moves the clock forward. Timers that become due fire in the next poll.
     pub(crate) fn advance_clock(&mut self, span: Duration) {
         self.now = self.now + span;
@@ -178,7 +163,6 @@ impl Member {
             .handle_input_for(self.now, input, self.failover);
     }
 
-    /// Passes the input that `build` makes from a new request ID, and returns that ID.
     pub(crate) fn request(&mut self, build: impl FnOnce(RequestId) -> Input) -> RequestId {
         self.last_request.0 += 1;
         self.driver.expect_reply(self.last_request);
@@ -197,6 +181,10 @@ impl Member {
             consistency,
         };
         self.request(|request| Input::Read { request, query })
+    }
+
+    pub(crate) fn read_local(&mut self, key: &str, at_least: V2Index) -> RequestId {
+        self.read(key, Consistency::Local { at_least })
     }
 
     pub(crate) fn call(&mut self, call: impl Into<Call>) -> RequestId {
@@ -245,6 +233,17 @@ impl Member {
             had_output = true;
         }
         had_output
+    }
+
+    /// Runs one step, which has a limited budget of work.
+    pub(crate) fn step(&mut self) {
+        self.input(Input::Deadline);
+        self.poll();
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_results(&self, expected: &[(RequestId, Result<(), RequestError>)]) {
+        assert_eq!(self.outputs.results(), expected);
     }
 
     #[track_caller]

@@ -25,7 +25,6 @@ pub(crate) struct Outputs {
     pub(crate) ended_watches: Vec<EndedWatch>,
     pub(crate) v3_updates: Vec<WatchUpdate>,
     pub(crate) freed_views: usize,
-    /// The protocol violations of peers.
     pub(crate) faults: Vec<PeerFault>,
 }
 
@@ -45,7 +44,6 @@ pub(crate) struct EndedWatch {
 }
 
 impl Outputs {
-    /// Records an output of member `from`.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "no test inspects the other outputs"
@@ -100,7 +98,6 @@ impl Outputs {
         Some(result.clone())
     }
 
-    /// Each completed request, and whether it succeeded.
     pub(crate) fn results(&self) -> Vec<(RequestId, Result<(), RequestError>)> {
         let replies = self.replies.iter().cloned();
         replies

@@ -9,7 +9,7 @@ use quorate_core::replica::Input;
 use quorate_core::{ClusterTime, Config, Index, LogId, NodeId, RecoveredState, Term};
 
 use super::member::{Member, START, Setup, bootstrap_record};
-use crate::fixtures::{append, id, identity, matched, set};
+use crate::fixtures::{PRE_VOTE_GRANTED, VOTE_GRANTED, append, id, identity, matched, set};
 
 impl Member {
     /// Member 1 of a new cluster with `size` members, before any election. It stays at cluster
@@ -70,10 +70,7 @@ impl Member {
     /// Campaigns for `term`, and gets the pre-votes and the votes of `voters`.
     pub(crate) fn win_election(&mut self, voters: &[u64], term: u64) {
         self.start_campaign();
-        for grant in [
-            MessageBody::PreVoteReply { granted: true },
-            MessageBody::VoteReply { granted: true },
-        ] {
+        for grant in [PRE_VOTE_GRANTED, VOTE_GRANTED] {
             for &voter in voters {
                 self.receive(voter, term, grant.clone());
             }

@@ -44,8 +44,7 @@ impl Member {
         let mut steps = 0;
         self.poll();
         while self.replica.deadline().is_some_and(|due| due <= self.now) {
-            self.input(Input::Deadline);
-            self.poll();
+            self.step();
             steps += 1;
         }
         let outputs = &self.outputs;
@@ -87,7 +86,6 @@ impl Member {
         result.map(|reply| reply.body)
     }
 
-    /// The v2 index of the change that `request` has made.
     #[track_caller]
     pub(crate) fn changed_index(&self, request: RequestId) -> V2Index {
         match self.result(request) {

@@ -7,6 +7,7 @@ use quorate_core::time::{ClusterTime, Duration};
 use quorate_core::{Index, LogId, NodeId, Term};
 
 use super::cluster::RaftCluster;
+use crate::fixtures::id;
 
 #[test]
 fn no_message_causes_a_panic() {
@@ -117,14 +118,8 @@ fn random_id(rng: &mut Rng, last: LogId) -> LogId {
     let term = (last.term.0 + rng.below(2)).saturating_sub(rng.below(2));
     match rng.below(30) {
         0 => LogId::ZERO,
-        1 => LogId {
-            term: Term(term),
-            index: Index(u64::MAX - rng.below(2)),
-        },
-        2..5 => LogId {
-            term: Term(term),
-            index: Index(index),
-        },
+        1 => id(u64::MAX - rng.below(2), term),
+        2..5 => id(index, term),
         _ => last,
     }
 }

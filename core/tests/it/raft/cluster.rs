@@ -13,7 +13,7 @@ use quorate_core::{
 };
 use quorate_core_testing::Log;
 
-use crate::fixtures::{append, command, id};
+use crate::fixtures::{PRE_VOTE_GRANTED, VOTE_GRANTED, append, command, id};
 
 const BOOTSTRAP_HASH: u128 = 0xb127;
 
@@ -98,9 +98,9 @@ impl RaftCluster {
         let mut cluster = Self::with_log(term, terms);
         cluster.fire_election_timer(1);
         cluster.poll_all();
-        cluster.inject(2, 1, term + 1, MessageBody::PreVoteReply { granted: true });
+        cluster.inject(2, 1, term + 1, PRE_VOTE_GRANTED);
         cluster.settle();
-        cluster.inject(2, 1, term + 1, MessageBody::VoteReply { granted: true });
+        cluster.inject(2, 1, term + 1, VOTE_GRANTED);
         assert!(cluster.raft(1).is_leader());
         cluster.poll_all();
         cluster
@@ -225,7 +225,6 @@ impl RaftCluster {
         outputs
     }
 
-    /// Polls `node`, and returns whether it reports a protocol violation.
     pub(super) fn poll_has_fault(&mut self, node: u64) -> bool {
         let outputs = self.poll(NodeId(node));
         outputs
@@ -384,6 +383,11 @@ impl RaftCluster {
             .collect()
     }
 
+    pub(super) fn poll_sent(&mut self, from: u64, to: u64) -> Vec<MessageBody> {
+        self.poll_all();
+        self.sent(from, to)
+    }
+
     pub(super) fn log(&self, node: u64) -> Vec<LogId> {
         let raft = self.raft(node);
         let indexes = raft.log_start().index.0 + 1..=raft.last().index.0;
@@ -406,7 +410,6 @@ pub(super) fn message(from: u64, to: u64, term: u64, body: MessageBody) -> Messa
     }
 }
 
-/// An empty entry, stamped with its index.
 pub(super) fn entry(index: u64, term: u64) -> Entry {
     Entry {
         id: id(index, term),
@@ -415,7 +418,6 @@ pub(super) fn entry(index: u64, term: u64) -> Entry {
     }
 }
 
-/// A candidate's request for a vote. `last` is the last entry of its log.
 pub(super) const fn vote_request(last: LogId) -> MessageBody {
     MessageBody::Vote {
         last,

@@ -1,13 +1,18 @@
 //! The rules of the Raft paper and of Ongaro's thesis. Each test's name starts with its section:
 //! `s5_3` is §5.3 of the paper, and `thesis_3_10` is §3.10 of the thesis.
 
+use std::collections::BTreeSet;
+
 use quorate_core::membership::MembershipError;
-use quorate_core::raft::{Configuration, Entry, MessageBody, Payload, RaftOutput, Role};
+use quorate_core::raft::{Configuration, MessageBody, Payload, RaftOutput, Role};
 use quorate_core::time::Duration;
 use quorate_core::{Config, Index, LogId, NodeId, RequestError, RequestId, Term};
 
 use super::cluster::{RaftCluster, entry, vote_request};
-use crate::fixtures::{append, conflict, id, matched, matched_in_round, membership_error};
+use crate::fixtures::{
+    PRE_VOTE_GRANTED, VOTE_GRANTED, VOTE_REJECTED, append, conflict, id, matched, matched_in_round,
+    membership_error,
+};
 
 #[test]
 fn s5_1_a_later_term_makes_any_role_a_follower() {
@@ -27,7 +32,7 @@ fn s5_1_a_later_term_makes_any_role_a_follower() {
             cluster.fire_election_timer(1);
         }
         if role == Role::Candidate {
-            cluster.inject(2, 1, 4, MessageBody::PreVoteReply { granted: true });
+            cluster.inject(2, 1, 4, PRE_VOTE_GRANTED);
         }
         assert_eq!(cluster.raft(1).role(), role);
         cluster.inject(3, 1, 9, append(id(2, 2), &[], 0));
@@ -42,11 +47,11 @@ fn s5_1_a_message_of_an_older_term_changes_nothing() {
     let bodies = [
         append(id(2, 2), &[entry(3, 2)], 2),
         vote_request(id(9, 2)),
-        MessageBody::VoteReply { granted: true },
+        VOTE_GRANTED,
         matched(2),
         MessageBody::TimeoutNow,
         MessageBody::PreVoteReply { granted: false },
-        MessageBody::PreVoteReply { granted: true },
+        PRE_VOTE_GRANTED,
         MessageBody::PreVote { last: id(9, 2) },
     ];
     for body in bodies {
@@ -77,53 +82,36 @@ fn s5_2_a_member_votes_once_per_term() {
     cluster.settle();
     assert_eq!(cluster.disk(1).hard_state.vote, Some(NodeId(2)));
     cluster.inject(3, 1, 2, vote_request(id(1, 1)));
-    cluster.poll_all();
-    assert_eq!(
-        cluster.sent(1, 3),
-        [MessageBody::VoteReply { granted: false }]
-    );
+    assert_eq!(cluster.poll_sent(1, 3), [VOTE_REJECTED]);
     // A repeated request gets the same reply.
     cluster.inject(2, 1, 2, vote_request(id(1, 1)));
-    cluster.poll_all();
-    assert_eq!(
-        cluster.sent(1, 2),
-        [MessageBody::VoteReply { granted: true }]
-    );
+    assert_eq!(cluster.poll_sent(1, 2), [VOTE_GRANTED]);
 
     // Also after a restart.
     cluster.crash(NodeId(1));
     cluster.restart(NodeId(1));
     cluster.network.clear();
     cluster.inject(3, 1, 2, vote_request(id(1, 1)));
-    cluster.poll_all();
-    assert_eq!(
-        cluster.sent(1, 3),
-        [MessageBody::VoteReply { granted: false }]
-    );
+    assert_eq!(cluster.poll_sent(1, 3), [VOTE_REJECTED]);
 }
 
 #[test]
 fn s5_2_a_vote_is_sent_only_when_it_is_durable() {
     let mut cluster = RaftCluster::with_log(1, &[1]);
     cluster.inject(2, 1, 2, vote_request(id(1, 1)));
-    cluster.poll_all();
-    assert_eq!(cluster.sent(1, 2), []);
+    assert_eq!(cluster.poll_sent(1, 2), []);
     cluster.persist(NodeId(1));
-    cluster.poll_all();
-    assert_eq!(
-        cluster.sent(1, 2),
-        [MessageBody::VoteReply { granted: true }]
-    );
+    assert_eq!(cluster.poll_sent(1, 2), [VOTE_GRANTED]);
 }
 
 #[test]
 fn s5_2_a_candidate_counts_only_votes_of_its_term() {
     let mut cluster = RaftCluster::with_log(3, &[1]);
     cluster.fire_election_timer(1);
-    cluster.inject(2, 1, 4, MessageBody::PreVoteReply { granted: true });
+    cluster.inject(2, 1, 4, PRE_VOTE_GRANTED);
     cluster.settle();
     for (term, role) in [(3, Role::Candidate), (4, Role::Leader)] {
-        cluster.inject(2, 1, term, MessageBody::VoteReply { granted: true });
+        cluster.inject(2, 1, term, VOTE_GRANTED);
         assert_eq!(cluster.raft(1).role(), role);
     }
 }
@@ -131,22 +119,19 @@ fn s5_2_a_candidate_counts_only_votes_of_its_term() {
 #[test]
 fn s5_2_a_candidate_needs_a_majority_and_its_own_vote_on_disk() {
     let mut cluster = RaftCluster::new(5, 0);
-    let others: Vec<_> = (2..=5).map(NodeId).collect();
-    others.iter().for_each(|&node| cluster.crash(node));
+    (2..=5).for_each(|node| cluster.crash(NodeId(node)));
     cluster.fire_election_timer(1);
     cluster.poll_all();
-    cluster.inject(2, 1, 1, MessageBody::PreVoteReply { granted: true });
-    cluster.inject(3, 1, 1, MessageBody::PreVoteReply { granted: true });
+    cluster.inject(2, 1, 1, PRE_VOTE_GRANTED);
+    cluster.inject(3, 1, 1, PRE_VOTE_GRANTED);
     assert_eq!(cluster.raft(1).role(), Role::Candidate);
-    cluster.poll_all();
     assert_eq!(
-        cluster.sent(1, 2).len(),
+        cluster.poll_sent(1, 2).len(),
         1,
         "only the pre-vote request has been sent"
     );
-    let granted = MessageBody::VoteReply { granted: true };
     for voter in [2, 3] {
-        cluster.inject(voter, 1, 1, granted.clone());
+        cluster.inject(voter, 1, 1, VOTE_GRANTED);
     }
     cluster.persist(NodeId(1));
     assert_eq!(
@@ -154,14 +139,14 @@ fn s5_2_a_candidate_needs_a_majority_and_its_own_vote_on_disk() {
         Role::Candidate,
         "votes from before the requests were sent do not count"
     );
-    cluster.inject(2, 1, 1, granted.clone());
-    cluster.inject(2, 1, 1, granted.clone());
+    cluster.inject(2, 1, 1, VOTE_GRANTED);
+    cluster.inject(2, 1, 1, VOTE_GRANTED);
     assert_eq!(
         cluster.raft(1).role(),
         Role::Candidate,
         "a repeated vote counts once"
     );
-    cluster.inject(3, 1, 1, granted);
+    cluster.inject(3, 1, 1, VOTE_GRANTED);
     assert_eq!(cluster.raft(1).role(), Role::Leader);
 }
 
@@ -169,7 +154,7 @@ fn s5_2_a_candidate_needs_a_majority_and_its_own_vote_on_disk() {
 fn s5_2_a_candidate_follows_a_leader_of_its_term() {
     let mut cluster = RaftCluster::with_log(1, &[1]);
     cluster.fire_election_timer(1);
-    cluster.inject(2, 1, 2, MessageBody::PreVoteReply { granted: true });
+    cluster.inject(2, 1, 2, PRE_VOTE_GRANTED);
     cluster.settle();
     assert_eq!(cluster.raft(1).role(), Role::Candidate);
     cluster.inject(3, 1, 2, append(id(1, 1), &[], 0));
@@ -185,16 +170,14 @@ fn s5_2_a_candidate_follows_a_leader_of_its_term() {
 fn s5_2_election_timeouts_are_random_between_one_and_two_times_the_minimum() {
     let config = Config::default();
     let minimum = config.election_timeout;
-    let mut deadlines: Vec<u64> = Vec::new();
+    let mut deadlines = BTreeSet::new();
     for node in 1..=20 {
         let mut cluster = RaftCluster::new(3, 20);
         cluster.members.retain(|&id, _| id == NodeId(node));
         let deadline = cluster.deadline().expect("an election timer");
         assert!(deadline >= cluster.now + minimum && deadline < cluster.now + 2 * minimum);
-        deadlines.push(deadline.0);
+        deadlines.insert(deadline.0);
     }
-    deadlines.sort_unstable();
-    deadlines.dedup();
     assert!(
         deadlines.len() > 15,
         "most deadlines must differ: {deadlines:?}"
@@ -227,9 +210,8 @@ fn s5_3_a_follower_rejects_a_mismatch_and_hints_by_term() {
     for (terms, previous, hint) in cases {
         let mut cluster = RaftCluster::with_log(9, terms);
         cluster.inject(2, 1, 9, append(previous, &[], 0));
-        cluster.poll_all();
         assert_eq!(
-            cluster.sent(1, 2),
+            cluster.poll_sent(1, 2),
             [conflict(previous.index.0, hint)],
             "{terms:?} {previous}"
         );
@@ -336,9 +318,8 @@ fn s5_3_a_follower_commits_no_further_than_it_is_known_to_match() {
 fn s5_3_a_follower_acknowledges_only_durable_matching_entries() {
     let mut cluster = RaftCluster::following_n2(3, &[1, 2, 2]);
     cluster.inject(2, 1, 3, append(id(1, 1), &[], 0));
-    cluster.poll_all();
     assert_eq!(
-        cluster.sent(1, 2),
+        cluster.poll_sent(1, 2),
         [matched(1)],
         "entries after the confirmed one may differ from the leader's"
     );
@@ -347,16 +328,14 @@ fn s5_3_a_follower_acknowledges_only_durable_matching_entries() {
     cluster.poll_all();
     assert_eq!(cluster.sent(1, 2), [], "the entries are not durable yet");
     cluster.inject(2, 1, 3, append(id(3, 3), &[], 0));
-    cluster.poll_all();
     assert_eq!(
-        cluster.sent(1, 2),
+        cluster.poll_sent(1, 2),
         [matched(1)],
         "a heartbeat gets its reply without waiting for the disk"
     );
     cluster.network.clear();
     cluster.persist(NodeId(1));
-    cluster.poll_all();
-    assert_eq!(cluster.sent(1, 2), [matched(3)]);
+    assert_eq!(cluster.poll_sent(1, 2), [matched(3)]);
 }
 
 #[test]
@@ -373,15 +352,13 @@ fn s5_3_a_late_write_does_not_cover_replaced_entries() {
     cluster.poll_all();
     cluster.persist(NodeId(1));
     assert_eq!(cluster.raft(1).persisted_index(), Index(1));
-    cluster.poll_all();
     assert_eq!(
-        cluster.sent(1, 3),
+        cluster.poll_sent(1, 3),
         [],
         "neither the term nor the entries are on disk"
     );
     cluster.persist(NodeId(1));
-    cluster.poll_all();
-    assert_eq!(cluster.sent(1, 3), [matched(4)]);
+    assert_eq!(cluster.poll_sent(1, 3), [matched(4)]);
     assert_eq!(cluster.disk(1).last(), id(4, 3));
 }
 
@@ -452,9 +429,8 @@ fn s5_4_1_a_pre_vote_compares_logs_like_a_vote() {
     for (last, granted) in [(id(2, 2), true), (id(1, 2), false), (id(9, 1), false)] {
         let mut cluster = RaftCluster::with_log(3, &[1, 2]);
         cluster.inject(2, 1, 4, MessageBody::PreVote { last });
-        cluster.poll_all();
         assert_eq!(
-            cluster.sent(1, 2),
+            cluster.poll_sent(1, 2),
             [MessageBody::PreVoteReply { granted }],
             "{last}"
         );
@@ -549,8 +525,7 @@ fn s6_a_leader_makes_one_change_at_a_time_and_none_before_it_has_committed() {
     assert_eq!(raft.propose(now, change), Err(RequestError::Busy));
     // n3 is no longer a member, so it gets no messages and its replies do not count.
     cluster.network.clear();
-    cluster.poll_all();
-    assert_eq!(cluster.sent(1, 3), []);
+    assert_eq!(cluster.poll_sent(1, 3), []);
     cluster.persist(NodeId(1));
     cluster.inject(3, 1, 4, matched(3));
     assert_eq!(cluster.raft(1).committed(), Index(2));
@@ -590,16 +565,13 @@ fn thesis_3_10_transfer_waits_until_the_target_has_caught_up() {
     let now = cluster.now;
     cluster.raft_mut(1).transfer(now, NodeId(2));
     assert_eq!(cluster.propose(1), Err(RequestError::Busy));
-    cluster.poll_all();
-    assert!(!cluster.sent(1, 2).contains(&MessageBody::TimeoutNow));
+    assert!(!cluster.poll_sent(1, 2).contains(&MessageBody::TimeoutNow));
     cluster.inject(2, 1, 4, matched(2));
-    cluster.poll_all();
-    assert!(cluster.sent(1, 2).contains(&MessageBody::TimeoutNow));
+    assert!(cluster.poll_sent(1, 2).contains(&MessageBody::TimeoutNow));
     cluster.inject(2, 1, 4, matched(2));
     cluster.network.clear();
-    cluster.poll_all();
     assert!(
-        !cluster.sent(1, 2).contains(&MessageBody::TimeoutNow),
+        !cluster.poll_sent(1, 2).contains(&MessageBody::TimeoutNow),
         "TimeoutNow is sent only once"
     );
 }
@@ -636,8 +608,7 @@ fn thesis_4_2_3_a_member_with_a_leader_ignores_candidates() {
     let mut cluster = RaftCluster::following_n2(3, &[1]);
     cluster.inject(3, 1, 4, MessageBody::PreVote { last: id(1, 1) });
     cluster.inject(3, 1, 4, vote_request(id(1, 1)));
-    cluster.poll_all();
-    assert_eq!(cluster.sent(1, 3), []);
+    assert_eq!(cluster.poll_sent(1, 3), []);
     assert_eq!(cluster.raft(1).hard_state().term, Term(3));
     // After the minimum election timeout, the leader may be gone.
     cluster.advance_clock(cluster.config.election_timeout);
@@ -690,33 +661,27 @@ fn thesis_6_4_a_read_waits_for_a_round_that_began_after_it() {
     cluster.inject(2, 1, 4, acknowledge(0));
     assert_eq!(cluster.raft(1).committed(), Index(2));
     assert_eq!(
-        ready_reads(&cluster.poll(NodeId(1))),
+        ready_reads(&mut cluster),
         [],
         "the round begins with this poll"
     );
     cluster.inject(2, 1, 4, acknowledge(0));
     assert_eq!(
-        ready_reads(&cluster.poll(NodeId(1))),
+        ready_reads(&mut cluster),
         [],
         "a reply to an earlier message confirms nothing"
     );
     cluster.read(1, 2).expect("the member is the leader");
     cluster.inject(2, 1, 3, acknowledge(1));
     assert_eq!(
-        ready_reads(&cluster.poll(NodeId(1))),
+        ready_reads(&mut cluster),
         [],
         "a reply of an older term confirms nothing"
     );
     cluster.inject(2, 1, 4, acknowledge(1));
-    assert_eq!(
-        ready_reads(&cluster.poll(NodeId(1))),
-        [(RequestId(1), Index(2))]
-    );
+    assert_eq!(ready_reads(&mut cluster), [(RequestId(1), Index(2))]);
     cluster.inject(3, 1, 4, acknowledge(2));
-    assert_eq!(
-        ready_reads(&cluster.poll(NodeId(1))),
-        [(RequestId(2), Index(2))]
-    );
+    assert_eq!(ready_reads(&mut cluster), [(RequestId(2), Index(2))]);
     cluster.inject(2, 1, 4, acknowledge(3));
     assert!(
         cluster.poll_has_fault(1),
@@ -729,8 +694,7 @@ fn thesis_6_4_no_round_before_an_entry_of_the_term_is_committed() {
     let mut cluster = RaftCluster::elected_with_log(3, &[1]);
     cluster.network.clear();
     cluster.read(1, 1).expect("the member is the leader");
-    cluster.poll_all();
-    assert_eq!(cluster.sent(1, 2), [], "no round has begun");
+    assert_eq!(cluster.poll_sent(1, 2), [], "no round has begun");
     assert_eq!(cluster.raft(1).reads(), 1);
 }
 
@@ -757,10 +721,10 @@ fn thesis_9_6_a_partitioned_member_causes_no_election() {
 fn thesis_9_6_pre_votes_of_another_term_do_not_count() {
     let mut cluster = RaftCluster::with_log(3, &[1]);
     cluster.fire_election_timer(1);
-    cluster.inject(2, 1, 3, MessageBody::PreVoteReply { granted: true });
-    cluster.inject(2, 1, 5, MessageBody::PreVoteReply { granted: true });
+    cluster.inject(2, 1, 3, PRE_VOTE_GRANTED);
+    cluster.inject(2, 1, 5, PRE_VOTE_GRANTED);
     assert_eq!(cluster.raft(1).role(), Role::PreCandidate);
-    cluster.inject(2, 1, 4, MessageBody::PreVoteReply { granted: true });
+    cluster.inject(2, 1, 4, PRE_VOTE_GRANTED);
     assert_eq!(cluster.raft(1).role(), Role::Candidate);
 }
 
@@ -772,10 +736,9 @@ fn thesis_10_2_1_a_leader_sends_while_it_writes_and_counts_itself_only_when_dura
         1,
         "the leader's write is in flight"
     );
-    assert_eq!(
-        cluster.sent(1, 2),
-        [append(id(1, 1), &[last_entry(&cluster)], 0)]
-    );
+    let raft = cluster.raft(1);
+    let last = raft.entry(raft.last().index).unwrap().clone();
+    assert_eq!(cluster.sent(1, 2), [append(id(1, 1), &[last], 0)]);
     cluster.inject(2, 1, 4, matched(2));
     assert_eq!(cluster.raft(1).committed(), Index(0));
     // Two other disks are a quorum without its own.
@@ -784,19 +747,12 @@ fn thesis_10_2_1_a_leader_sends_while_it_writes_and_counts_itself_only_when_dura
     assert_eq!(cluster.raft(1).persisted_index(), Index(1));
 }
 
-fn ready_reads(outputs: &[RaftOutput]) -> Vec<(RequestId, Index)> {
+fn ready_reads(cluster: &mut RaftCluster) -> Vec<(RequestId, Index)> {
     let mut ready = Vec::new();
-    for output in outputs {
+    for output in cluster.poll(NodeId(1)) {
         if let RaftOutput::ReadReady { request, index } = output {
-            ready.push((*request, *index));
+            ready.push((request, index));
         }
     }
     ready
-}
-
-fn last_entry(cluster: &RaftCluster) -> Entry {
-    let raft = cluster.raft(1);
-    raft.entry(raft.last().index)
-        .expect("the entry is retained")
-        .clone()
 }

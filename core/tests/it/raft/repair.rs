@@ -1,7 +1,7 @@
 //! Tests repair: a member whose log was corrupted must not vote or count toward a quorum until the
 //! leader has restored the log to its former length.
 
-use quorate_core::raft::{AppendOutcome, MessageBody, Role};
+use quorate_core::raft::{AppendOutcome, Entry, MessageBody, Role};
 use quorate_core::{Config, Index, NodeId};
 use quorate_core_testing::Log;
 
@@ -28,6 +28,15 @@ const fn repairing(through: u64) -> MessageBody {
     MessageBody::AppendReply { outcome, round: 0 }
 }
 
+fn append_in_round_1(entries: &[Entry]) -> MessageBody {
+    MessageBody::Append {
+        previous: id(1, 1),
+        entries: entries.into(),
+        committed: Index::ZERO,
+        round: 1,
+    }
+}
+
 #[test]
 fn a_corrupt_member_neither_votes_nor_counts() {
     let mut cluster = corrupt_member(Config::default());
@@ -42,21 +51,15 @@ fn a_corrupt_member_neither_votes_nor_counts() {
     cluster.settle();
     assert_eq!(cluster.disk(1).hard_state.vote, None);
 
-    let mut append_in_round_1 = append(id(1, 1), &[entry(2, 4)], 0);
-    if let MessageBody::Append { round, .. } = &mut append_in_round_1 {
-        *round = 1;
-    }
-    cluster.inject(2, 1, 4, append_in_round_1);
-    cluster.poll_all();
+    cluster.inject(2, 1, 4, append_in_round_1(&[entry(2, 4)]));
     assert_eq!(
-        cluster.sent(1, 2),
+        cluster.poll_sent(1, 2),
         [repairing(1)],
         "a member under repair acknowledges no read round"
     );
     cluster.network.clear();
     cluster.persist(NodeId(1));
-    cluster.poll_all();
-    assert_eq!(cluster.sent(1, 2), [repairing(2)]);
+    assert_eq!(cluster.poll_sent(1, 2), [repairing(2)]);
     cluster.network.clear();
     cluster.inject(2, 1, 4, append(id(2, 4), &[entry(3, 4)], 0));
     cluster.poll_all();
@@ -66,8 +69,7 @@ fn a_corrupt_member_neither_votes_nor_counts() {
         "the repair ends only when the last entry is durable"
     );
     cluster.persist(NodeId(1));
-    cluster.poll_all();
-    assert_eq!(cluster.sent(1, 2), [matched_in_round(3, 1)]);
+    assert_eq!(cluster.poll_sent(1, 2), [matched_in_round(3, 1)]);
 }
 
 #[test]
@@ -77,12 +79,6 @@ fn a_read_round_received_during_repair_needs_no_later_sync() {
         ..Config::default()
     };
     let mut cluster = corrupt_member(config);
-    let append_in_round_1 = |entries: &[_]| MessageBody::Append {
-        previous: id(1, 1),
-        entries: entries.into(),
-        committed: Index::ZERO,
-        round: 1,
-    };
     // The previous leader's entries complete the repair, so the new leader is not told of it.
     cluster.inject(2, 1, 4, append(id(1, 1), &[entry(2, 4), entry(3, 4)], 0));
     cluster.inject(3, 1, 5, append_in_round_1(&[]));
@@ -91,8 +87,7 @@ fn a_read_round_received_during_repair_needs_no_later_sync() {
 
     cluster.network.clear();
     cluster.inject(3, 1, 5, append_in_round_1(&[entry(2, 5)]));
-    cluster.poll_all();
-    assert_eq!(cluster.sent(1, 3), [matched_in_round(1, 1)]);
+    assert_eq!(cluster.poll_sent(1, 3), [matched_in_round(1, 1)]);
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 use std::{fs, mem};
 
-use quorate_core::raft::RaftOutput;
 use quorate_core::{Config, Index, LogId, NodeId};
 
 use super::cluster::{InFlightMessage, RaftCluster, vote_request};
@@ -94,11 +93,10 @@ fn run_command(cluster: &mut RaftCluster, command: &str) -> String {
         _ => panic!("unknown command: {command}"),
     }
     outputs.extend(cluster.poll_all());
-    text.extend(
-        outputs
-            .iter()
-            .map(|(node, output)| format_output(cluster, *node, output)),
-    );
+    for (node, output) in outputs {
+        let term = cluster.raft(node.0).hard_state().term;
+        writeln!(text, "n{node}@{term} {output}").unwrap();
+    }
     text
 }
 
@@ -127,20 +125,12 @@ fn propose(cluster: &mut RaftCluster, node: &str) -> String {
     }
 }
 
-/// Removes the messages that are in flight from one member to another, and returns them.
 fn take_messages(cluster: &mut RaftCluster, from: &str, to: &str) -> Vec<InFlightMessage> {
     let (from, to) = (node_id(from), node_id(to));
     let in_flight = mem::take(&mut cluster.network).into_iter();
     let (taken, others) = in_flight.partition(|sent| sent.from == from && sent.to == to);
     cluster.network = Vec::into(others);
     taken
-}
-
-fn format_output(cluster: &RaftCluster, node: NodeId, output: &RaftOutput) -> String {
-    format!(
-        "n{node}@{} {output}\n",
-        cluster.raft(node.0).hard_state().term
-    )
 }
 
 fn status(cluster: &RaftCluster, node: NodeId) -> String {

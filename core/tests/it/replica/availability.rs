@@ -4,7 +4,7 @@
 use quorate_core::membership::MembershipChange;
 use quorate_core::replica::Input;
 use quorate_core::store::Command;
-use quorate_core::{Config, Duration, RequestError, codec};
+use quorate_core::{Duration, RequestError, codec};
 
 use crate::fixtures::{
     add_learner, add_voter, delete_key, millis, seconds, set, set_sized, set_with_ttl,
@@ -116,9 +116,9 @@ fn one_full_member_of_three_refuses_only_its_own_clients() {
 fn a_full_follower_keeps_up_within_its_allowance_and_then_refuses_at_once() {
     let mut cluster = Cluster::new(3);
     let [leader, full, _] = cluster.leader_first();
-    cluster
-        .member(full)
-        .update_policy(|policy| policy.full_disk_allowance = LARGE_BYTES * 3 / 2);
+    cluster.update_policy(full, |policy| {
+        policy.full_disk_allowance = LARGE_BYTES * 3 / 2;
+    });
     cluster.write(leader, set("/key")).unwrap();
     // The second round shows that free disk space renews the allowance.
     for _ in 0..2 {
@@ -149,13 +149,7 @@ fn a_full_follower_keeps_up_within_its_allowance_and_then_refuses_at_once() {
 /// A follower may become leader, and should then serve a lagging member without a snapshot.
 #[test]
 fn followers_keep_only_the_log_that_some_member_lacks() {
-    let mut cluster = Cluster::with_config(
-        3,
-        Config {
-            checkpoint_bytes: 1,
-            ..Config::default()
-        },
-    );
+    let mut cluster = Cluster::with_checkpoint_bytes(3, 1);
     let [leader, follower, lagging] = cluster.leader_first();
     let retained_entries = |cluster: &mut Cluster| {
         cluster.run_for(millis(500));
@@ -178,13 +172,7 @@ fn followers_keep_only_the_log_that_some_member_lacks() {
 
 #[test]
 fn writes_do_not_outrun_a_slow_checkpoint() {
-    let mut cluster = Cluster::with_config(
-        3,
-        Config {
-            checkpoint_bytes: LARGE_BYTES,
-            ..Config::default()
-        },
-    );
+    let mut cluster = Cluster::with_checkpoint_bytes(3, LARGE_BYTES);
     let [leader, follower, _] = cluster.leader_first();
     let stall_checkpoints = |cluster: &mut Cluster, id| {
         let member = cluster.member(id);

@@ -6,15 +6,13 @@ use std::num::NonZeroUsize;
 
 use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};
 use quorate_core::store::v3::{self, WatchUpdate};
-use quorate_core::store::{
-    Body, Command, Consistency, Filter, HistoryLost, Operation, Query, Response, Settings,
-};
+use quorate_core::store::{Body, Command, Consistency, Filter, HistoryLost, Query, Response};
 use quorate_core::{
     Config, DiskId, Input, Instant, NodeId, Output, Policy, Replica, RequestError, RequestId,
     V2Index, WatchId,
 };
 
-use crate::fixtures::{command, delete_tree, membership_error, path, set, set_sized};
+use crate::fixtures::{delete_tree, membership_error, path, set, set_sized, set_slice_bytes};
 use crate::harness::{Member, Setup};
 
 const REQUEST: RequestId = RequestId(1);
@@ -92,7 +90,6 @@ impl ReleasedDriver {
         });
     }
 
-    /// Reads `/dir`, and returns how many children the reply has.
     fn count_children(&mut self) -> usize {
         let query = Query {
             path: path("/dir"),
@@ -240,10 +237,7 @@ fn check_disk_space() {
     let (node, now) = (member.replica.raft().id(), member.now);
     let durable = member.disk.recover(&member.bootstrap, node, 1);
     let mut driver = ReleasedDriver::new(Replica::new(config, durable, now), now);
-    driver.write(command(Operation::Configure(Settings {
-        slice_bytes: 1,
-        ..Settings::default()
-    })));
+    driver.write(set_slice_bytes(1));
     driver.write(set_sized("/a", 10_000));
     driver.write(delete_tree("/a"));
     assert_eq!(driver.replica.store().cluster_format(), ClusterFormat::V1);

@@ -1,21 +1,19 @@
 //! Tests how a member handles unexpected votes and terms, and when a leader gives up leadership.
 
 use quorate_core::raft::MessageBody;
-use quorate_core::replica::Input;
 use quorate_core::{Config, LogId, Term};
 
-use crate::fixtures::{append, conflict, id, matched, set};
+use crate::fixtures::{
+    PRE_VOTE_GRANTED, VOTE_GRANTED, VOTE_REJECTED, append, conflict, id, matched, set,
+};
 use crate::harness::{Completion, Member};
-
-const VOTE_GRANTED: MessageBody = MessageBody::VoteReply { granted: true };
-const VOTE_REJECTED: MessageBody = MessageBody::VoteReply { granted: false };
 
 /// A candidate for term 1. Its own vote is not durable, so it has not requested any votes yet.
 fn candidate_with_unsynced_vote() -> Member {
     let mut member = Member::first_of(3);
     member.start_campaign();
     member.write_completion = Completion::Manual;
-    member.receive(2, 1, MessageBody::PreVoteReply { granted: true });
+    member.receive(2, 1, PRE_VOTE_GRANTED);
     member
 }
 
@@ -86,8 +84,7 @@ fn a_leader_with_a_stalled_disk_transfers_leadership() {
             member.advance_clock(Config::default().heartbeat_interval);
             member.receive(2, 1, matched(2));
             member.receive(3, 1, matched(2));
-            member.input(Input::Deadline);
-            member.poll();
+            member.step();
         }
     };
     let has_transferred = |member: &Member| member.outputs.count_sent(&MessageBody::TimeoutNow) > 0;

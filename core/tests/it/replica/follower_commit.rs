@@ -5,13 +5,13 @@
 //!
 //! The leader *announces* how far it has synced its log with a `Synced` message.
 
-use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipMessage};
+use quorate_core::membership::{ClusterFormat, MembershipMessage};
 use quorate_core::raft::MessageBody;
 use quorate_core::replica::Input;
 use quorate_core::store::Consistency;
 use quorate_core::{Duration, NodeId};
 
-use crate::fixtures::{millis, peer_urls, set};
+use crate::fixtures::{add_learner, millis, set};
 use crate::harness::{Cluster, Completion, PendingRequest};
 
 const FAR: Duration = millis(30);
@@ -25,7 +25,6 @@ fn report_round_trip(cluster: &mut Cluster, time: Duration) {
     cluster.run_for(millis(200));
 }
 
-/// Three distant members, with the leader first.
 fn distant_cluster() -> (Cluster, [NodeId; 3]) {
     let mut cluster = Cluster::new(3);
     report_round_trip(&mut cluster, FAR);
@@ -82,11 +81,7 @@ fn a_write_at_a_follower_takes_one_round_trip_among_three_distant_voters() {
         let leader = cluster.leader();
         let follower = cluster.running().into_iter().find(|&id| id != leader);
         if has_learner {
-            cluster.join(MembershipChange::Add {
-                id: NodeId(9),
-                peer_urls: peer_urls(9),
-                learner: true,
-            });
+            cluster.join(add_learner(9));
         }
         report_round_trip(&mut cluster, round_trip);
         cluster.sent.clear();

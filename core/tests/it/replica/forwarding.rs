@@ -22,7 +22,6 @@ fn entry_for(write: &Forwarded, index: u64, term: u64) -> Entry {
     }
 }
 
-/// Asserts how many writes the member has forwarded, and how many read indexes it has requested.
 #[track_caller]
 fn assert_writes_and_reads_sent(member: &Member, count: usize) {
     assert_eq!(member.outputs.forwarded().len(), count, "forwarded writes");
@@ -40,12 +39,9 @@ fn a_follower_forwards_writes_and_replies_when_it_has_applied_them() {
 
     let reversed = [entry_for(&writes[1], 2, 1), entry_for(&writes[0], 3, 1)];
     member.deliver(2, 1, append(id(1, 1), &reversed, 2));
-    assert_eq!(member.outputs.results(), [(second, Ok(()))]);
+    member.assert_results(&[(second, Ok(()))]);
     member.deliver(2, 1, append(id(3, 1), &[], 3));
-    assert_eq!(
-        member.outputs.results(),
-        [(second, Ok(())), (first, Ok(()))]
-    );
+    member.assert_results(&[(second, Ok(())), (first, Ok(()))]);
     let (pending_writes, ..) = member.replica.status().pending;
     assert_eq!(pending_writes, 0);
 }
@@ -71,7 +67,7 @@ fn a_write_forwarded_to_two_leaders_is_applied_once() {
         entry_for(&to_new_leader[0], 4, 2),
     ];
     member.deliver(3, 2, append(id(2, 2), &copies, 4));
-    assert_eq!(member.outputs.results(), [(write, Ok(()))]);
+    member.assert_results(&[(write, Ok(()))]);
     assert_eq!(member.store().applied(), id(4, 2));
     assert_eq!(
         member.store().revision(),
@@ -91,10 +87,9 @@ fn a_refused_write_is_forwarded_again_after_a_heartbeat() {
     assert_eq!(member.outputs.forwarded(), []);
 
     member.advance_clock(Config::default().heartbeat_interval);
-    member.input(Input::Deadline);
-    member.poll();
+    member.step();
     assert_eq!(member.outputs.forwarded().len(), 1);
-    assert_eq!(member.outputs.results(), []);
+    member.assert_results(&[]);
 }
 
 #[test]
@@ -128,10 +123,7 @@ fn a_cancelled_write_reports_whether_it_may_have_committed() {
     member.poll();
     let not_applied = Err(RequestError::NotLeader { leader: None });
     let unknown = Err(RequestError::Dropped);
-    assert_eq!(
-        member.outputs.results(),
-        [(never_sent, not_applied), (sent, unknown)]
-    );
+    member.assert_results(&[(never_sent, not_applied), (sent, unknown)]);
 }
 
 /// No message is sent in a term before that term is durable (property R3 in `docs/simulation.md`).
@@ -156,7 +148,7 @@ fn a_new_leader_proposes_the_writes_that_it_was_waiting_to_forward() {
     member.poll();
     member.win_election(&[2], 1);
     member.deliver(2, 1, matched(2));
-    assert_eq!(member.outputs.results(), [(write, Ok(()))]);
+    member.assert_results(&[(write, Ok(()))]);
 }
 
 #[test]
@@ -244,10 +236,7 @@ fn a_forwarded_write_whose_id_has_expired_has_an_unknown_outcome() {
     };
     let entries = [entry_for(&later, 2, 1), entry_for(&write, 3, 1)];
     member.deliver(2, 1, append(id(1, 1), &entries, 3));
-    assert_eq!(
-        member.outputs.results(),
-        [(request, Err(RequestError::Dropped))]
-    );
+    member.assert_results(&[(request, Err(RequestError::Dropped))]);
 }
 
 #[test]
@@ -260,20 +249,13 @@ fn a_stopping_follower_waits_for_forwarded_writes_up_to_a_deadline() {
     member.input(Input::Shutdown);
     let too_late = member.propose(set("/c"));
     member.deliver(2, 1, append(id(1, 1), &[entry_for(&writes[0], 2, 1)], 2));
-    assert_eq!(
-        member.outputs.results(),
-        [(too_late, Err(RequestError::Stopping)), (committed, Ok(()))]
-    );
+    member.assert_results(&[(too_late, Err(RequestError::Stopping)), (committed, Ok(()))]);
     assert!(!member.replica.is_finished());
 
     member.outputs.clear();
     member.advance_clock(2 * Config::default().election_timeout);
-    member.input(Input::Deadline);
-    member.poll();
-    assert_eq!(
-        member.outputs.results(),
-        [(lost, Err(RequestError::Dropped))]
-    );
+    member.step();
+    member.assert_results(&[(lost, Err(RequestError::Dropped))]);
     member.advance_clock(seconds(1));
     member.poll();
     assert!(member.replica.is_finished());
@@ -296,10 +278,6 @@ fn a_full_leader_refuses_a_write_if_no_other_member_takes_over() {
     member.advance_clock(half_timeout);
     member.deliver(2, 1, matched(1));
     member.advance_clock(half_timeout);
-    member.input(Input::Deadline);
-    member.poll();
-    assert_eq!(
-        member.outputs.results(),
-        [(write, Err(RequestError::DiskFull))]
-    );
+    member.step();
+    member.assert_results(&[(write, Err(RequestError::DiskFull))]);
 }

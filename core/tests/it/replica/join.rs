@@ -5,17 +5,11 @@ use quorate_core::replica::JoinRefusal;
 use quorate_core::store::Refusal;
 use quorate_core::{DiskId, MemberIdentity, NodeId, RequestError};
 
-use crate::fixtures::{add_learner, identity, peer_urls};
+use crate::fixtures::{add_learner, identity, member_identity};
 use crate::harness::{Cluster, Member};
 
 fn joiner(number: u64, change: fn(&mut MemberIdentity)) -> MemberIdentity {
-    let identity = identity(number);
-    let mut joiner = MemberIdentity {
-        name: identity.name,
-        peer_urls: peer_urls(number),
-        disk: identity.disk,
-        key: identity.key,
-    };
+    let mut joiner = member_identity(number);
     change(&mut joiner);
     joiner
 }

@@ -3,7 +3,6 @@
 use quorate_core::membership::MembershipChange::{Add, Claim, Promote, Remove, UpdateUrls};
 use quorate_core::membership::{ClusterFormat, MembershipError as Error};
 use quorate_core::raft::{Configuration, MessageBody};
-use quorate_core::replica::Input;
 use quorate_core::store::Store;
 use quorate_core::{Config, DiskId, Duration, Index, NodeId, RequestError};
 
@@ -46,7 +45,7 @@ fn assert_voters(cluster: &mut Cluster, voters: &[NodeId]) {
     for &id in voters {
         cluster.write(id, set("/check")).unwrap();
     }
-    let hash = cluster.replica(voters[0]).store().recompute_hash();
+    let hash = cluster.store(voters[0]).recompute_hash();
     let expected = Configuration::of(voters.iter().copied());
     for &id in voters {
         let replica = cluster.replica(id);
@@ -61,7 +60,7 @@ fn a_new_cluster_activates_the_latest_format_with_its_second_entry() {
     for size in [1, 3] {
         let cluster = Cluster::new(size);
         for id in cluster.running() {
-            let store = cluster.replica(id).store();
+            let store = cluster.store(id);
             assert_eq!(store.cluster_format(), ClusterFormat::V5);
             assert_eq!(store.v3_revision(), 1);
             assert_eq!(store.applied().index, Index(2));
@@ -143,7 +142,7 @@ fn a_cluster_grows_from_one_member_and_survives_its_removal() {
             cluster.restart(id);
         }
         assert_voters(&mut cluster, &[b, c, d]);
-        assert_eq!(cluster.replica(d).store().key_count(), 2);
+        assert_eq!(cluster.store(d).key_count(), 2);
     }
 }
 
@@ -275,13 +274,7 @@ fn duplicates_of_decided_requests_have_no_effect() {
     cluster.change(leader, use_urls_of(8)).unwrap();
     let before = cluster.replica(leader).membership().clone();
     for SentMessage { from, to, message } in cluster.sent.clone() {
-        cluster.input(
-            to,
-            Input::Receive {
-                from,
-                message: message.into(),
-            },
-        );
+        cluster.receive(from, to, message);
     }
     cluster.run_for(SETTLE_TIME);
     assert_eq!(*cluster.replica(leader).membership(), before);
@@ -357,7 +350,7 @@ fn a_detached_store_starts_a_new_cluster_that_can_grow() {
     );
     let voters = [cluster.leader(), cluster.join(add_voter(9))];
     assert_voters(&mut cluster, &voters);
-    assert_eq!(cluster.replica(voters[1]).store().key_count(), 2);
+    assert_eq!(cluster.store(voters[1]).key_count(), 2);
 }
 
 #[test]

@@ -1,8 +1,6 @@
 //! Tests TTLs across outages and leader changes, and the remaining times that members report.
 
 use quorate_core::raft::MessageBody;
-use quorate_core::replica::Input;
-use quorate_core::store::Consistency;
 use quorate_core::{Duration, NodeId, V2Index};
 
 use crate::fixtures::{millis, path, seconds, set, set_with_ttl};
@@ -28,13 +26,7 @@ fn force_election(cluster: &mut Cluster, candidate: NodeId, peer: NodeId) {
         .replica(peer)
         .raft()
         .message_to(candidate, MessageBody::TimeoutNow);
-    cluster.input(
-        candidate,
-        Input::Receive {
-            from: peer,
-            message: message.into(),
-        },
-    );
+    cluster.receive(peer, candidate, message);
     assert_eq!(cluster.leader(), candidate);
 }
 
@@ -110,12 +102,7 @@ fn a_follower_with_a_fast_clock_reports_a_new_ttl_in_full() {
     // clock is that far ahead.
     let member = cluster.member(follower);
     member.advance_clock(millis(3_600));
-    member.read(
-        "/",
-        Consistency::Local {
-            at_least: V2Index::ZERO,
-        },
-    );
+    member.read_local("/", V2Index::ZERO);
 
     let ttl = seconds(5);
     cluster.write(leader, set_with_ttl("/key", ttl)).unwrap();

@@ -6,12 +6,13 @@ use std::num::NonZeroUsize;
 
 use quorate_core::replica::{Input, ReplyBody};
 use quorate_core::store::{
-    Command, Consistency, Content, Operation, Publish, Refusal, Settings, When, slices_to_evict,
+    Command, Consistency, Content, Operation, Publish, Refusal, When, slices_to_evict,
 };
 use quorate_core::{ClusterTime, Config, Duration, EndReason, NodeId, V2Index, WatchId};
 
 use crate::fixtures::{
-    command, delete_tree, millis, refusal, seconds, set, set_sized, v2_put, with_id,
+    command, delete_tree, millis, refusal, seconds, set, set_sized, set_slice_bytes, v2_put,
+    with_id,
 };
 use crate::harness::{EndedWatch, Member};
 
@@ -102,8 +103,7 @@ fn expiry_discards_the_ttls_of_removed_keys_in_steps_with_the_same_result() {
             member.advance_clock(TTL + millis(50));
             for _ in 0..2 {
                 let before = queued_ttls(&member);
-                member.input(Input::Deadline);
-                member.poll();
+                member.step();
                 let skipped = before - queued_ttls(&member);
                 assert!(
                     removal_step.is_none() || (1000..1100).contains(&skipped),
@@ -206,13 +206,7 @@ fn evicted_history_is_reported_as_cleared() {
         history_hot_bytes: 0,
         ..Config::default()
     });
-    let settings = Settings {
-        slice_bytes: 1,
-        ..Settings::default()
-    };
-    member
-        .write(command(Operation::Configure(settings)))
-        .unwrap();
+    member.write(set_slice_bytes(1)).unwrap();
     for _ in 0..5 {
         member.write(set("/a")).unwrap();
     }

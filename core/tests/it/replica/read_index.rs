@@ -69,7 +69,7 @@ fn a_follower_serves_a_read_once_it_has_applied_the_read_index() {
     member.deliver(2, 1, reply(nonce, 2));
     assert_eq!(member.outputs.results(), [], "entry 2 has not been applied");
     member.deliver(2, 1, append(id(1, 1), &[entry(2, 1)], 2));
-    assert_eq!(member.outputs.results(), [(first_read, Ok(()))]);
+    member.assert_results(&[(first_read, Ok(()))]);
     let nonces = sent_nonces(&member);
     assert_eq!(
         nonces.len(),
@@ -89,7 +89,7 @@ fn a_deposed_leader_sends_its_pending_read_to_the_next_leader() {
         .pop()
         .expect("the member requests a read index");
     member.deliver(3, 2, reply(nonce, 2));
-    assert_eq!(member.outputs.results(), [(read, Ok(()))]);
+    member.assert_results(&[(read, Ok(()))]);
 }
 
 /// The requester and the leader are a quorum in a cluster of three, but not in one of four.

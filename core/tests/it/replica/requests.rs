@@ -16,7 +16,7 @@ fn a_write_is_acknowledged_only_when_it_is_on_disk() {
     member.settle();
     let second = member.propose(set("/b"));
     member.settle();
-    assert_eq!(member.outputs.results(), []);
+    member.assert_results(&[]);
 
     member.complete_write();
     member.settle();
@@ -46,8 +46,8 @@ fn a_local_read_waits_for_its_index_unless_it_is_cancelled() {
     let mut member = Member::single(Config::default());
     member.write(set("/a")).unwrap();
     let at_least = V2Index(2);
-    let waiting = member.read("/b", Consistency::Local { at_least });
-    let cancelled = member.read("/b", Consistency::Local { at_least });
+    let waiting = member.read_local("/b", at_least);
+    let cancelled = member.read_local("/b", at_least);
     member.settle();
     assert_eq!(member.pending_requests(), 2, "index 2 does not exist yet");
 
@@ -67,7 +67,7 @@ fn an_entry_that_replaces_a_proposal_does_not_complete_it() {
     member.propose(set("/replaced"));
     member.poll();
     member.deliver(3, 2, append(id(1, 1), &[entry(2, 2)], 2));
-    assert_eq!(member.outputs.results(), []);
+    member.assert_results(&[]);
     assert_eq!(member.replica.status().applied, id(2, 2));
     assert_eq!(
         member.outputs.forwarded().len(),
@@ -84,9 +84,8 @@ fn a_deposed_leader_replies_to_committed_writes() {
     member.propose(set("/replaced"));
     member.poll();
     member.receive(2, 1, matched(2));
-    member.receive(3, 2, append(id(2, 1), &[entry(3, 2)], 3));
-    member.poll();
-    assert_eq!(member.outputs.results(), [(committed, Ok(()))]);
+    member.deliver(3, 2, append(id(2, 1), &[entry(3, 2)], 3));
+    member.assert_results(&[(committed, Ok(()))]);
     assert_eq!(member.outputs.forwarded().len(), 1);
 }
 
@@ -97,12 +96,7 @@ fn a_full_follower_whose_write_does_not_fit_refuses_waiting_reads() {
     member.write_completion = Completion::Manual;
     member.deliver(2, 1, append(id(0, 0), &[entry(1, 1)], 1));
     member.input(Input::DiskFull(true));
-    member.read(
-        "/",
-        Consistency::Local {
-            at_least: V2Index(5),
-        },
-    );
+    member.read_local("/", V2Index(5));
     // The read is refused once the follower has been stuck for an election timeout.
     for waiting_reads in [1, 1, 0] {
         member.deliver(2, 1, append(id(1, 1), &[], 9));

@@ -2,20 +2,18 @@
 
 use quorate_core::raft::MessageBody;
 use quorate_core::replica::Input;
-use quorate_core::store::Consistency;
 use quorate_core::{Config, Duration, EndReason, LogId, RequestError, Term, V2Index, WatchId};
 
-use crate::fixtures::{append, id, matched, millis, seconds, set, set_with_ttl};
+use crate::fixtures::{
+    PRE_VOTE_GRANTED, VOTE_GRANTED, append, id, matched, millis, seconds, set, set_with_ttl,
+};
 use crate::harness::{Completion, Member, entry};
 
 fn stopped_watches(member: &Member) -> Vec<WatchId> {
     let ended = &member.outputs.ended_watches;
-    assert!(
-        ended
-            .iter()
-            .all(|ended| ended.reason == EndReason::Stopping),
-        "{ended:?}"
-    );
+    for watch in ended {
+        assert_eq!(watch.reason, EndReason::Stopping, "{ended:?}");
+    }
     ended.iter().map(|ended| ended.watch).collect()
 }
 
@@ -23,12 +21,7 @@ fn stopped_watches(member: &Member) -> Vec<WatchId> {
 fn shutdown_refuses_new_requests_and_finishes_pending_writes() {
     let mut member = Member::single(Config::default());
     member.watch(WatchId(1), "/", None, 1);
-    let waiting_read = member.read(
-        "/a",
-        Consistency::Local {
-            at_least: V2Index(9),
-        },
-    );
+    let waiting_read = member.read_local("/a", V2Index(9));
     member.run_for(seconds(1));
     member.write_completion = Completion::Manual;
     member.checkpoint_completion = Completion::Manual;
@@ -119,7 +112,7 @@ fn a_stopping_member_does_not_campaign_on_earlier_pre_votes() {
     let mut member = Member::first_of(3);
     member.start_campaign();
     member.input(Input::Shutdown);
-    member.deliver(2, 1, MessageBody::PreVoteReply { granted: true });
+    member.deliver(2, 1, PRE_VOTE_GRANTED);
     assert_eq!(member.replica.status().term, Term::ZERO);
 }
 
@@ -129,9 +122,9 @@ fn a_stopping_member_does_not_campaign_on_earlier_pre_votes() {
 fn a_member_elected_during_shutdown_transfers_leadership() {
     let mut member = Member::first_of(3);
     member.start_campaign();
-    member.deliver(2, 1, MessageBody::PreVoteReply { granted: true });
+    member.deliver(2, 1, PRE_VOTE_GRANTED);
     member.input(Input::Shutdown);
-    member.deliver(2, 1, MessageBody::VoteReply { granted: true });
+    member.deliver(2, 1, VOTE_GRANTED);
     assert!(member.replica.raft().is_leader() && !member.replica.is_finished());
     // The target is the member that voted, because the other may be down.
     member.deliver(2, 1, matched(1));

@@ -7,7 +7,9 @@ use quorate_core::replica::Input;
 use quorate_core::store::{Operation, Settings, Store};
 use quorate_core::{Config, EndReason, Index, LogId, RequestError, Term, V2Index, WatchId};
 
-use crate::fixtures::{append, command, conflict, id, matched, set, set_sized, with_id};
+use crate::fixtures::{
+    append, command, conflict, id, matched, set, set_sized, set_slice_bytes, with_id,
+};
 use crate::harness::{Completion, EndedWatch, Member, entry};
 
 /// A leader's store at index `last` of term 1. The last entry is the initial configuration, and
@@ -115,12 +117,9 @@ fn later_entries_are_written_after_the_snapshot() {
             "entry 10 is not durable yet"
         );
     }
-    let writes = &member.outputs.writes;
-    assert!(
-        writes
-            .windows(2)
-            .all(|pair| pair[1].seq == pair[0].seq.next())
-    );
+    for pair in member.outputs.writes.windows(2) {
+        assert_eq!(pair[1].seq, pair[0].seq.next());
+    }
 }
 
 #[test]
@@ -218,10 +217,7 @@ fn a_snapshot_makes_the_outcome_of_a_proposal_unknown() {
     member.poll();
     member.deliver(3, 2, append(id(40, 2), &[], 0));
     deliver_snapshot(&mut member, store_at(9));
-    assert_eq!(
-        member.outputs.results(),
-        [(write, Err(RequestError::Dropped))]
-    );
+    member.assert_results(&[(write, Err(RequestError::Dropped))]);
 }
 
 /// A proposal with a request ID waits to be forwarded again. It may be in the snapshot, so its
@@ -239,7 +235,7 @@ fn a_snapshot_makes_the_outcome_of_a_proposal_with_an_id_unknown() {
         // The member steps down for a later term, which has no leader to forward the write to.
         member.deliver(3, 2, MessageBody::PreVoteReply { granted: false });
         deliver_snapshot(&mut member, store_at(9));
-        assert_eq!(member.outputs.results(), []);
+        member.assert_results(&[]);
         assert_eq!(member.outputs.forwarded(), []);
         match end {
             EndOfWait::Cancellation => member.input(Input::Cancel { request }),
@@ -250,10 +246,7 @@ fn a_snapshot_makes_the_outcome_of_a_proposal_with_an_id_unknown() {
             }
         }
         member.poll();
-        assert_eq!(
-            member.outputs.results(),
-            [(request, Err(RequestError::Dropped))]
-        );
+        member.assert_results(&[(request, Err(RequestError::Dropped))]);
     }
 }
 
@@ -365,13 +358,7 @@ fn the_size_of_slices_is_restored_if_only_the_entry_that_closes_one_commits() {
         ..Settings::default()
     };
     for slice_bytes in [settings.slice_bytes, 7] {
-        let changed = Settings {
-            slice_bytes,
-            ..settings.clone()
-        };
-        member
-            .write(command(Operation::Configure(changed)))
-            .unwrap();
+        member.write(set_slice_bytes(slice_bytes)).unwrap();
     }
     member.run_for(Duration::from_secs(1));
     assert_eq!(*member.store().settings(), settings);

@@ -14,7 +14,7 @@ fn start() -> (Cluster, NodeId, NodeId) {
     let mut cluster = Cluster::new(3);
     let members @ [leader, follower, _] = cluster.leader_first();
     for id in members {
-        cluster.member(id).update_policy(|it| it.steps_aside = true);
+        cluster.update_policy(id, |it| it.steps_aside = true);
     }
     let grant = cluster.submit(leader, |it| it.call(Request::Grant { id: 1, ttl: 2 }));
     assert_eq!(lease_reply(&mut cluster, grant), Ok(LEASE));

@@ -2,7 +2,7 @@
 
 use quorate_core::replica::{Impairment, Input};
 use quorate_core::store::v3::Request;
-use quorate_core::{Config, NodeId, RequestError};
+use quorate_core::{NodeId, RequestError};
 
 use crate::fixtures::{millis, path, seconds, set, set_sized, set_with_ttl};
 use crate::harness::{Cluster, Completion};
@@ -11,11 +11,7 @@ use crate::harness::{Cluster, Completion};
 const LIMIT: usize = 4_000;
 
 fn start(size: u64) -> Cluster {
-    let config = Config {
-        checkpoint_bytes: LIMIT,
-        ..Config::default()
-    };
-    Cluster::with_config(size, config)
+    Cluster::with_checkpoint_bytes(size, LIMIT)
 }
 
 /// Throttles the first `count` members, of which the leader is the first. Returns that leader.
@@ -24,7 +20,7 @@ fn throttle(cluster: &mut Cluster, count: usize) -> NodeId {
     members.sort_by_key(|&id| id != leader);
     for &id in &members[..count] {
         cluster.member(id).checkpoint_completion = Completion::Manual;
-        cluster.member(id).update_policy(|it| {
+        cluster.update_policy(id, |it| {
             it.steps_aside = true;
             it.checkpoint_backlog_max = Some(LIMIT);
         });
@@ -106,8 +102,7 @@ fn a_lease_expires_under_a_throttle_only_while_keepalives_are_accepted() {
         let grant = cluster.submit(leader, |it| it.call(Request::Grant { id: 1, ttl: 5 }));
         cluster.result(grant).unwrap();
         throttle(&mut cluster, 1);
-        let member = cluster.member(leader);
-        member.update_policy(|it| it.apply_backlog_max = margin);
+        cluster.update_policy(leader, |it| it.apply_backlog_max = margin);
         cluster.run_for(seconds(1));
         let keepalive = cluster.submit(leader, |it| it.call(Request::Renew(vec![1])));
         let refusal = margin.map(|_| RequestError::Busy);

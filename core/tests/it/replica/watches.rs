@@ -1,10 +1,10 @@
 //! Tests how v2 watches read past events from history.
 
 use quorate_core::replica::Input;
-use quorate_core::store::{Filter, Operation, Settings};
+use quorate_core::store::Filter;
 use quorate_core::{Config, V2Index, WatchId};
 
-use crate::fixtures::{command, path, set};
+use crate::fixtures::{path, set, set_slice_bytes};
 use crate::harness::Member;
 
 #[test]
@@ -38,13 +38,7 @@ fn a_watch_of_an_idle_key_reads_no_unrelated_history() {
         checkpoint_bytes: 1,
         ..Config::default()
     });
-    let settings = Settings {
-        slice_bytes: 100,
-        ..Settings::default()
-    };
-    member
-        .write(command(Operation::Configure(settings)))
-        .unwrap();
+    member.write(set_slice_bytes(100)).unwrap();
     member.write(set("/idle")).unwrap();
     let since = member.store().revision().next();
     for _ in 0..48 {

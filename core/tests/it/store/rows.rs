@@ -1,12 +1,13 @@
 //! Loading a store from the rows of its checkpoint, and cloning it.
 
 use quorate_core::store::{
-    AuthEdit, ClientRequest, Command, Content, Operation, Publish, Role, Settings, Store, User,
-    When,
+    AuthEdit, ClientRequest, Command, Content, Operation, Publish, Role, Store, User, When,
 };
 use quorate_core::{ClusterTime, NodeId};
 
-use crate::fixtures::{command, delete_key, id, next_id, seconds, set, set_with_ttl, v2_put};
+use crate::fixtures::{
+    command, delete_key, id, next_id, seconds, set, set_slice_bytes, set_with_ttl, v2_put,
+};
 
 #[derive(Clone)]
 struct EncodedRow {
@@ -16,12 +17,8 @@ struct EncodedRow {
 
 /// A store with every kind of v2 row, and two TTLs of five seconds.
 fn sample_store() -> Store {
-    let small_slices = Settings {
-        slice_bytes: 200,
-        ..Settings::default()
-    };
     let commands = [
-        command(Operation::Configure(small_slices)),
+        set_slice_bytes(200),
         set("/a/b"),
         set_with_ttl("/a/b", seconds(5)),
         v2_put("/d", Content::Directory, When::Always, Some(seconds(5))),

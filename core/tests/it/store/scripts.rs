@@ -24,7 +24,6 @@ fn scripts_produce_their_expected_output() {
     }
 }
 
-/// A store and its watches, with a disk for closed history slices.
 struct ScriptRunner {
     store: Store,
     watches: Watches,
@@ -143,10 +142,7 @@ impl<'a> Line<'a> {
                 ttl: self.ttl(),
             }),
             "delete"
-                if self
-                    .options
-                    .keys()
-                    .any(|name| matches!(*name, "value" | "index")) =>
+                if self.options.contains_key("value") || self.options.contains_key("index") =>
             {
                 delete(Scope::Matches(self.compare()))
             }
@@ -197,7 +193,7 @@ impl ScriptRunner {
             "sleep" => self.clock = self.clock + duration(line.operands[0]),
             "get" => match self.store.get(&line.path(), line.has("recursive")) {
                 Ok(tree) => write_tree(&mut out, &tree, 0),
-                Err(error) => write_line(&mut out, format_args!("{error} ({})", error.revision)),
+                Err(error) => writeln!(out, "{error} ({})", error.revision).unwrap(),
             },
             "expire" => {
                 let limit = line.number("limit").unwrap_or(100);
@@ -205,7 +201,7 @@ impl ScriptRunner {
                 let id = self.next_id();
                 let before = self.store.revision();
                 let count = self.store.expire(id, self.clock, limit, self.clock);
-                write_line(&mut out, format_args!("{before} + {count}"));
+                writeln!(out, "{before} + {count}").unwrap();
             }
             "watch" => {
                 let filter = Filter {
@@ -237,10 +233,7 @@ impl ScriptRunner {
                     .map(|info| format!("{}..={}", info.id.index(), info.last_index))
                     .collect();
                 let slices = slices.join(" ");
-                write_line(
-                    &mut out,
-                    format_args!("from {oldest}, closed [{slices}], {amount} bytes"),
-                );
+                writeln!(out, "from {oldest}, closed [{slices}], {amount} bytes").unwrap();
             }
             _ => {
                 let command = Command {
@@ -253,13 +246,11 @@ impl ScriptRunner {
                     Ok(applied) => {
                         let suffix = if applied.replay { " (retry)" } else { "" };
                         match applied.event {
-                            Some(event) => write_line(&mut out, format_args!("{event}{suffix}")),
-                            None => write_line(&mut out, format_args!("done{suffix}")),
+                            Some(event) => writeln!(out, "{event}{suffix}").unwrap(),
+                            None => writeln!(out, "done{suffix}").unwrap(),
                         }
                     }
-                    Err(error) => {
-                        write_line(&mut out, format_args!("{error} ({})", error.revision))
-                    }
+                    Err(error) => writeln!(out, "{error} ({})", error.revision).unwrap(),
                 }
             }
         }
@@ -278,10 +269,7 @@ impl ScriptRunner {
             self.disk.insert(slice.info.id, slice.events.clone());
         }
         self.store.checkpointed(changes.applied, 0);
-        write_line(
-            out,
-            format_args!("{} closed slices written", changes.closed.len()),
-        );
+        writeln!(out, "{} closed slices written", changes.closed.len()).unwrap();
     }
 
     fn poll_watches(&mut self, out: &mut String) {
@@ -289,26 +277,21 @@ impl ScriptRunner {
             match self.watches.poll(&self.store) {
                 None if self.watches.has_work() => {}
                 None => break,
-                Some(WatchOutput::Watching { watch }) => {
-                    write_line(out, format_args!("{watch} begins"))
-                }
+                Some(WatchOutput::Watching { watch }) => writeln!(out, "{watch} begins").unwrap(),
                 Some(WatchOutput::Notify { watches, event }) => {
                     let names: Vec<_> = watches.iter().map(ToString::to_string).collect();
-                    write_line(out, format_args!("{} <- {event}", names.join(" ")));
+                    writeln!(out, "{} <- {event}", names.join(" ")).unwrap();
                 }
                 Some(WatchOutput::Progress { watch, next }) => {
-                    write_line(out, format_args!("{watch} has all events below {next}"));
+                    writeln!(out, "{watch} has all events below {next}").unwrap();
                 }
                 Some(WatchOutput::End {
                     watch,
                     reason,
                     resume,
-                }) => write_line(
-                    out,
-                    format_args!("{watch} ends: {reason:?}, resume at {resume}"),
-                ),
+                }) => writeln!(out, "{watch} ends: {reason:?}, resume at {resume}").unwrap(),
                 Some(WatchOutput::ReadHistory { slice }) => {
-                    write_line(out, format_args!("read slice {slice}"));
+                    writeln!(out, "read slice {slice}").unwrap();
                     let events = self.disk.get(&slice).cloned().ok_or(HistoryLost);
                     self.watches.history_read(&self.store, slice, events);
                 }
@@ -317,21 +300,9 @@ impl ScriptRunner {
     }
 }
 
-fn write_line(out: &mut String, description: std::fmt::Arguments<'_>) {
-    writeln!(out, "{description}").unwrap();
-}
-
 fn write_tree(out: &mut String, tree: &Tree, depth: usize) {
-    write_line(
-        out,
-        format_args!(
-            "{:indent$}{} {}",
-            "",
-            tree.path,
-            tree.node,
-            indent = 2 * depth
-        ),
-    );
+    let indent = "  ".repeat(depth);
+    writeln!(out, "{indent}{} {}", tree.path, tree.node).unwrap();
     for child in &tree.children {
         write_tree(out, child, depth + 1);
     }

@@ -5,7 +5,7 @@
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::{Input, ReplyBody};
 use quorate_core::store::v3::{
-    Error, KeyRange, KeyValue, Op, Outcome, Put, Range, Reply, Request, SortBy, Txn, View,
+    Error, KeyRange, KeyValue, Op, Outcome, Put, Range, Reply, Request, SortBy, View,
 };
 use quorate_core::store::{self as v2, Operation};
 use quorate_core::{AutoCompaction, Duration, NodeId, RequestError};
@@ -39,13 +39,24 @@ impl Cluster {
         self.v3_result(request)
     }
 
+    fn grant(&mut self, member: NodeId, id: i64, ttl: i64) {
+        self.call(member, Request::Grant { id, ttl }).unwrap();
+    }
+
     fn put_100_keys(&mut self, member: NodeId, value: &str) {
         let puts = (0..100).map(|number| put(&format!("k{number:02}"), value));
         self.call(member, Request::Kv(txn(puts))).unwrap();
     }
 }
 
-/// Evaluates an outcome whose history is all in memory.
+fn page(from: &str, revision: i64, limit: i64) -> Request {
+    Request::Kv(Op::Range(Range {
+        revision,
+        limit,
+        ..keys(from, "l").into()
+    }))
+}
+
 fn evaluate(outcome: Outcome) -> (Result<Reply, Error>, Option<View>) {
     outcome.evaluate(|id| panic!("slice {id} must be in memory"))
 }
@@ -73,9 +84,7 @@ fn keepalives_share_an_entry_and_outlast_the_leader() {
         cluster.call(follower, Request::Grant { id: 2, ttl: 0 }),
         Ok(Reply::Lease { id: 2, ttl: 2 })
     );
-    cluster
-        .call(follower, Request::Grant { id: 1, ttl: 10 })
-        .unwrap();
+    cluster.grant(follower, 1, 10);
     cluster
         .call(follower, Request::Kv(put_with_lease("a", "", 1)))
         .unwrap();
@@ -128,9 +137,7 @@ fn a_keepalive_waits_at_most_ten_milliseconds_behind_a_batch() {
 fn a_cancelled_keepalive_does_not_fail_the_others_in_its_batch() {
     let mut cluster = Cluster::new(3);
     let [leader, follower, _] = cluster.leader_first();
-    cluster
-        .call(leader, Request::Grant { id: 1, ttl: 10 })
-        .unwrap();
+    cluster.grant(leader, 1, 10);
     for member in [leader, follower] {
         let [first, second] = [1, 1].map(|id| cluster.submit_v3(member, Request::KeepAlive(id)));
         let third = cluster.submit_v3(member, Request::Renew(vec![2, 1]));
@@ -151,9 +158,7 @@ fn a_long_delete_keeps_the_leader_and_shows_no_partial_state() {
     let mut cluster = Cluster::new(3);
     let [leader, ..] = cluster.leader_first::<3>();
     cluster.put_100_keys(leader, "");
-    cluster
-        .member(leader)
-        .update_policy(|policy| policy.removal_step = 2.try_into().ok());
+    cluster.update_policy(leader, |policy| policy.removal_step = 2.try_into().ok());
     let term = cluster.replica(leader).status().term;
     cluster.submit_v3(leader, Request::Kv(delete("k", "l")));
     cluster.run_for(Duration::from_secs(5));
@@ -188,12 +193,7 @@ fn a_read_estimates_the_memory_of_its_result_before_it_is_evaluated() {
     // evaluated at once.
     (0..2).for_each(|_| cluster.put_100_keys(leader, "v"));
     for (limit, returned) in [(0, 100), (10, 10)] {
-        let range = Range {
-            revision: 2,
-            limit,
-            ..keys("k", "l").into()
-        };
-        let request = cluster.submit_v3(leader, Request::Kv(Op::Range(range)));
+        let request = cluster.submit_v3(leader, page("k", 2, limit));
         let estimate = cluster.outcome(request).evaluation_bytes();
         let needed = returned * size_of::<KeyValue>();
         assert!(
@@ -215,11 +215,8 @@ fn sorted_ranges_in_one_transaction_share_their_temporary_memory() {
         ..keys("k", "l").into()
     });
     let [one, many] = [1, 50].map(|count| {
-        let txn = Txn {
-            success: vec![oldest.clone(); count],
-            ..Txn::default()
-        };
-        let request = cluster.submit_v3(leader, Request::Kv(Op::Txn(txn)));
+        let ranges = txn(vec![oldest.clone(); count]);
+        let request = cluster.submit_v3(leader, Request::Kv(ranges));
         cluster.outcome(request).evaluation_bytes()
     });
     assert_eq!(many - one, 49 * size_of::<KeyValue>());
@@ -227,62 +224,21 @@ fn sorted_ranges_in_one_transaction_share_their_temporary_memory() {
 
 #[test]
 fn later_pages_are_served_from_a_cached_view() {
-    struct Page {
-        idle_seconds: u64,
-        from: usize,
-        revision: i64,
-        is_cheap: bool,
-    }
     let mut cluster = Cluster::new(1);
     let [leader] = cluster.leader_first();
     cluster.put_100_keys(leader, "old");
-    for Page {
-        idle_seconds,
-        from,
-        revision,
-        is_cheap,
-    } in [
+    for (idle_seconds, from, revision, is_cheap) in [
         // The first page reads the current revision, and leaves a view for the second.
-        Page {
-            idle_seconds: 0,
-            from: 0,
-            revision: 0,
-            is_cheap: true,
-        },
-        Page {
-            idle_seconds: 0,
-            from: 10,
-            revision: 2,
-            is_cheap: true,
-        },
+        (0, 0, 0, true),
+        (0, 10, 2, true),
         // An unused view expires, and is rebuilt from history.
-        Page {
-            idle_seconds: 70,
-            from: 20,
-            revision: 2,
-            is_cheap: false,
-        },
-        Page {
-            idle_seconds: 0,
-            from: 30,
-            revision: 2,
-            is_cheap: true,
-        },
+        (70, 20, 2, false),
+        (0, 30, 2, true),
         // The rebuilt view does not cover earlier keys.
-        Page {
-            idle_seconds: 0,
-            from: 5,
-            revision: 2,
-            is_cheap: false,
-        },
+        (0, 5, 2, false),
     ] {
         cluster.run_for(Duration::from_secs(idle_seconds));
-        let range = Range {
-            revision,
-            limit: 1,
-            ..keys(&format!("k{from:02}"), "l").into()
-        };
-        let request = cluster.submit_v3(leader, Request::Kv(Op::Range(range)));
+        let request = cluster.submit_v3(leader, page(&format!("k{from:02}"), revision, 1));
         let outcome = cluster.outcome(request);
         assert_eq!(outcome.is_cheap(), is_cheap, "from {from}");
         cluster.put_100_keys(leader, "new");
@@ -302,23 +258,14 @@ fn a_view_lasts_until_an_eighth_of_a_large_store_is_overwritten() {
     let mut cluster = Cluster::new(1);
     let [leader] = cluster.leader_first();
     let value = "x".repeat(10_000);
-    cluster
-        .member(leader)
-        .update_policy(|policy| policy.thresholds.view_bytes_max = 1);
+    cluster.update_policy(leader, |policy| policy.thresholds.view_bytes_max = 1);
     cluster.put_100_keys(leader, &value);
-    let page = |revision| {
-        Request::Kv(Op::Range(Range {
-            revision,
-            limit: 1,
-            ..keys("k", "l").into()
-        }))
-    };
-    cluster.call(leader, page(0)).unwrap();
+    cluster.call(leader, page("k", 0, 1)).unwrap();
     for (overwritten, is_cached) in [(0..5, true), (5..15, false)] {
         let puts = overwritten.map(|number| put(&format!("k{number:02}"), &value));
         cluster.call(leader, Request::Kv(txn(puts))).unwrap();
         cluster.run_for(millis(500));
-        let request = cluster.submit_v3(leader, page(2));
+        let request = cluster.submit_v3(leader, page("k", 2, 1));
         assert_eq!(cluster.outcome(request).is_cheap(), is_cached);
         let freed = cluster.member(leader).outputs.freed_views;
         assert_eq!(freed, usize::from(!is_cached));
@@ -332,13 +279,11 @@ fn cleanup_works_on_a_full_disk_and_over_the_quota() {
         let mut cluster = Cluster::new(1);
         let [leader] = cluster.leader_first();
         cluster.put_100_keys(leader, "");
-        cluster
-            .call(leader, Request::Grant { id: 1, ttl: 60 })
-            .unwrap();
+        cluster.grant(leader, 1, 60);
         cluster.input(leader, Input::DiskFull(is_disk_full));
-        cluster
-            .member(leader)
-            .update_policy(|policy| policy.quota_bytes = (!is_disk_full).then_some(1));
+        cluster.update_policy(leader, |policy| {
+            policy.quota_bytes = (!is_disk_full).then_some(1);
+        });
         for request in [
             Request::Kv(txn([put("a", "")])),
             Request::Grant { id: 2, ttl: 60 },
@@ -368,9 +313,7 @@ fn automatic_compaction_keeps_the_configured_history() {
         let mut cluster = Cluster::new(3);
         let [leader, follower, _] = cluster.leader_first();
         (0..3).for_each(|_| cluster.put_100_keys(leader, ""));
-        cluster
-            .member(leader)
-            .update_policy(|policy| policy.auto_compaction = Some(mode));
+        cluster.update_policy(leader, |policy| policy.auto_compaction = Some(mode));
         for oldest in oldest_revisions {
             cluster.run_for(Duration::from_secs(9));
             assert_eq!(cluster.store(follower).v3_floor(), oldest);

@@ -19,7 +19,6 @@ use crate::fixtures::{delete_tree, path, random_index, seconds, set_value, v2_pu
 
 /// Keys that are also v2 paths.
 const PATHS: [&str; 7] = ["/a", "/a/b", "/a/b/c", "/a/b/d", "/a/c", "/a!", "/b/c"];
-/// Keys that only v3 can use.
 const V3_ONLY_KEYS: [&str; 6] = ["\0", "\0cluster", "/", "/a/", "/a//b", "z"];
 
 fn pick<T: Clone>(rng: &mut Rng, items: &[T]) -> T {

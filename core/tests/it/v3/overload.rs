@@ -9,7 +9,6 @@ use super::requests::{delete, put, txn, v3_command};
 use crate::fixtures::delete_tree;
 use crate::harness::{Member, Setup};
 
-/// A single member that takes a checkpoint for each MiB of log.
 fn production_member() -> Member {
     let config = Config {
         checkpoint_bytes: 1 << 20,
@@ -25,16 +24,9 @@ fn production_member() -> Member {
     member
 }
 
-/// Proposes one transaction that puts `count` keys below `directory`.
 fn propose_puts(member: &mut Member, directory: &str, count: usize) {
     let puts = (0..count).map(|number| put(&format!("{directory}/{number}"), "v"));
     member.propose(v3_command(Request::Kv(txn(puts))));
-}
-
-/// Runs one step, which has a limited budget of work.
-fn step(member: &mut Member) {
-    member.input(Input::Deadline);
-    member.poll();
 }
 
 /// Runs a step in which each of `clients` has a transaction of `puts` keys in flight.
@@ -42,7 +34,7 @@ fn step_under_load(member: &mut Member, clients: usize, puts: usize) {
     for _ in member.pending_requests()..clients {
         propose_puts(member, "/load", puts);
     }
-    step(member);
+    member.step();
 }
 
 fn busy_refusals(member: &Member) -> usize {
@@ -111,7 +103,7 @@ fn a_leader_delays_new_data_and_then_refuses_deletes_while_too_much_is_unapplied
         let before = busy_refusals(member);
         member.propose(v3_command(Request::Kv(put("/key", "v"))));
         member.propose(v3_command(Request::Kv(delete("/key", ""))));
-        step(member);
+        member.step();
         busy_refusals(member) - before
     };
     // Backlogs of about 1.6 MiB and 3.2 MiB.
@@ -119,7 +111,7 @@ fn a_leader_delays_new_data_and_then_refuses_deletes_while_too_much_is_unapplied
         for _ in 0..transactions {
             propose_puts(&mut member, "/load", 128);
         }
-        step(&mut member);
+        member.step();
         assert_eq!(refusals_of_put_and_delete(&mut member), expected_refusals);
         member.settle();
         assert_eq!(member.pending_requests(), 0);

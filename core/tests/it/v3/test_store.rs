@@ -37,11 +37,6 @@ pub(super) struct TestStore {
     pub(super) v2_events: Vec<Arc<Event>>,
 }
 
-pub(super) struct HistoricalRead {
-    pub(super) kv: Option<KeyValue>,
-    pub(super) slices_loaded: usize,
-}
-
 /// Reads slices as storage does, which has an index of their keys, and counts those that it loads.
 struct IndexedSlices<'a>(&'a TestStore, usize);
 
@@ -137,7 +132,6 @@ impl TestStore {
         }
     }
 
-    /// Executes a key-value request, and formats its reply with [`format_reply`].
     pub(super) fn run(&mut self, op: Op) -> Result<String, Error> {
         self.call(Request::Kv(op)).map(|reply| format_reply(&reply))
     }
@@ -152,7 +146,8 @@ impl TestStore {
         kvs
     }
 
-    pub(super) fn read_key_at(&self, key: &str, revision: i64) -> HistoricalRead {
+    /// Also returns the number of slices that the read has loaded.
+    pub(super) fn read_key_at(&self, key: &str, revision: i64) -> (Option<KeyValue>, usize) {
         let range = Range {
             revision,
             ..keys(key, "").into()
@@ -165,10 +160,7 @@ impl TestStore {
             panic!("revision {revision} must be readable: {reply:?}")
         };
         assert!(kvs.len() <= 1, "the range has only one key");
-        HistoricalRead {
-            kv: kvs.pop(),
-            slices_loaded,
-        }
+        (kvs.pop(), slices_loaded)
     }
 
     fn evaluate(&self, outcome: Outcome) -> Result<Reply, Error> {

@@ -53,12 +53,12 @@ fn call_all<C: Into<Call>>(member: &mut Member, calls: impl IntoIterator<Item = 
     })
 }
 
+fn run_all(member: &mut Member, ops: impl IntoIterator<Item = Op>) -> u64 {
+    call_all(member, ops.into_iter().map(Request::Kv))
+}
+
 fn statuses(member: &Member) -> Vec<Status> {
-    let results = member
-        .outputs
-        .replies
-        .iter()
-        .map(|(_, result)| result.clone());
+    let replies = member.outputs.replies.iter().cloned();
     let status = |body| {
         if let ReplyBody::V3(outcome) = body
             && let (Err(error), _) = outcome.evaluate(|_| Err(HistoryLost))
@@ -67,8 +67,8 @@ fn statuses(member: &Member) -> Vec<Status> {
         }
         Status::Succeeded
     };
-    results
-        .map(|result| result.map_or_else(Status::Refused, |reply| status(reply.body)))
+    replies
+        .map(|(_, result)| result.map_or_else(Status::Refused, |reply| status(reply.body)))
         .collect()
 }
 
@@ -78,10 +78,7 @@ fn key(number: usize) -> String {
 }
 
 fn put_keys(member: &mut Member, count: usize) {
-    call_all(
-        member,
-        (0..count).map(|number| Request::Kv(put(&key(number), "v"))),
-    );
+    run_all(member, (0..count).map(|number| put(&key(number), "v")));
 }
 
 /// Opens one v3 watch for each of the first `count` keys, and returns the work that this takes.
@@ -206,13 +203,7 @@ fn checking_a_lease_costs_the_same_however_many_keys_it_has() {
         let read_write = |key, end| Grant::new(key, end, true, true);
         let edits = vec![
             AuthEdit::User("user".into(), Some(user)),
-            AuthEdit::Role(
-                "role".into(),
-                Some(Role {
-                    read: None,
-                    write: None,
-                }),
-            ),
+            AuthEdit::Role("role".into(), Some(Role::default())),
             AuthEdit::Grants(
                 "role".into(),
                 vec![read_write(b"/a/", b"/a0"), read_write(b"/c/", b"/c0")],
@@ -236,7 +227,6 @@ fn checking_a_lease_costs_the_same_however_many_keys_it_has() {
     assert_eq!(work_for_size(100), work_for_size(10_000));
 }
 
-/// A transaction that compares all keys `times` times, and then puts `x`.
 fn compare_all_keys(times: usize) -> Op {
     let compare = txn_if(
         keys("/", "0"),
@@ -258,18 +248,16 @@ fn the_directories_of_deep_keys_count_as_work_and_as_cost() {
             .map(|number| put(&format!("/{number}{}", segment.repeat(490)), "v"))
             .collect()
     };
-    let flat = call_all(&mut member, puts(10, "-a").into_iter().map(Request::Kv));
-    let deep = call_all(&mut member, puts(10, "/a").into_iter().map(Request::Kv));
+    let flat = run_all(&mut member, puts(10, "-a"));
+    let deep = run_all(&mut member, puts(10, "/a"));
     assert!(
         deep > 20 * flat,
         "deep keys ({deep}) must take far more work than flat ones ({flat})"
     );
 
     // 200 deep keys exceed the limit. 128 fit, but not twice at the same time.
-    call_all(
-        &mut member,
-        [200, 128, 128].map(|count| Request::Kv(txn(puts(count, "/a")))),
-    );
+    let transactions = [200, 128, 128].map(|count| txn(puts(count, "/a")));
+    run_all(&mut member, transactions);
     let expected = [
         Status::Failed(Error::TooCostly),
         Status::Refused(RequestError::Busy),
@@ -299,7 +287,7 @@ fn costly_transactions_are_refused_before_the_log() {
             .into_iter()
             .chain([put("x", "")])),
     ];
-    call_all(&mut member, costly.map(Request::Kv));
+    run_all(&mut member, costly);
     assert_eq!(statuses(&member), vec![Status::Failed(Error::TooCostly); 5]);
     assert_eq!(member.replica.raft().last(), last_entry);
 
@@ -310,9 +298,9 @@ fn costly_transactions_are_refused_before_the_log() {
         Target::Version(0),
         vec![put("y", "")],
     );
-    call_all(
+    run_all(
         &mut member,
-        [compare_all_keys(100), compare_all_keys(100), ordinary].map(Request::Kv),
+        [compare_all_keys(100), compare_all_keys(100), ordinary],
     );
     let expected = [
         Status::Refused(RequestError::Busy),
@@ -320,9 +308,9 @@ fn costly_transactions_are_refused_before_the_log() {
         Status::Succeeded,
     ];
     assert_eq!(statuses(&member), expected);
-    call_all(
+    run_all(
         &mut member,
-        [alternate_puts_and_ranges(64), compare_all_keys(80)].map(Request::Kv),
+        [alternate_puts_and_ranges(64), compare_all_keys(80)],
     );
     assert_eq!(statuses(&member), [Status::Succeeded, Status::Succeeded]);
 }
@@ -383,13 +371,9 @@ fn one_key_at_an_old_revision_needs_only_the_slices_that_change_it() {
     assert!(db.tables.slices.len() > 50);
 
     let assert_reads = |db: &TestStore, key: &str, expected: Option<&str>| {
-        let read = db.read_key_at(key, revision);
-        assert_eq!(read.kv.map(|kv| kv.value), expected.map(Into::into));
-        assert!(
-            read.slices_loaded <= 3,
-            "{key} must not need {} slices",
-            read.slices_loaded
-        );
+        let (kv, slices) = db.read_key_at(key, revision);
+        assert_eq!(kv.map(|kv| kv.value), expected.map(Into::into));
+        assert!(slices <= 3, "{key} must not need {slices} slices");
     };
     assert_reads(&db, "changed", Some("old"));
     assert_reads(&db, "deleted", Some("old"));

@@ -5,14 +5,16 @@ use std::ops::Range;
 
 use quorate_core::rng::Rng;
 use quorate_core::wal::{Files, MemoryFiles, Wal, WalError};
-use quorate_core::{Index, LogId, Term};
+use quorate_core::{Index, Term};
 use quorate_core_testing::Log;
 
 use super::logs::{
-    FIRST_SEGMENT, SEALS, SECOND_SEGMENT, SEGMENT_LIST, TINY_LIMITS, Trim, is_segment, new_wal,
-    random_entry, random_log, random_write, reopen, sealed_random_log,
+    FIRST_SEGMENT, SEALS, SECOND_SEGMENT, SEGMENT_LIST, TINY_LIMITS, Trim, is_segment,
+    last_used_offset, new_wal, random_entry, random_log, random_write, reopen, seal,
+    sealed_random_log,
 };
-use super::recovery_check::{Recovery, check_recovery, repair};
+use super::recovery_check::{Recovery, check_no_silent_loss, check_recovery, repair};
+use crate::fixtures::id;
 
 /// All offsets in a file. In the file of seals, which is mostly padding, only the first 80 bytes of
 /// each 4,096-byte slot, and a sample of the rest.
@@ -20,6 +22,12 @@ fn offsets_to_corrupt(files: &MemoryFiles, name: &str) -> Vec<usize> {
     let all = 0..files.bytes(name).len();
     let is_selected = |offset: &usize| name != SEALS || offset % 4096 < 80 || offset % 256 < 2;
     all.filter(is_selected).collect()
+}
+
+fn flipped(files: &MemoryFiles, name: &str, offset: usize, mask: u8) -> MemoryFiles {
+    let mut files = files.clone();
+    files.flip(name, offset, mask);
+    files
 }
 
 /// Bit rot (fault D6) in any byte. A sealed log never loses data silently.
@@ -31,11 +39,9 @@ fn every_flipped_byte_is_harmless_or_detected() {
         for name in files.list().unwrap() {
             for offset in offsets_to_corrupt(&files, &name) {
                 for mask in [0x01, 0x80] {
-                    let mut files = files.clone();
-                    files.flip(&name, offset, mask);
+                    let files = flipped(&files, &name, offset, mask);
                     let context = format!("seed {seed}, {name} at {offset} by {mask}");
-                    let recovery = check_recovery(&files, &states, &context);
-                    assert_ne!(recovery, Recovery::SilentLoss, "{context}");
+                    let recovery = check_no_silent_loss(&files, &states, &context);
                     results.push(recovery);
                 }
             }
@@ -61,8 +67,7 @@ fn a_flipped_byte_before_the_seal_costs_at_most_the_last_batch() {
     let mut lost = 0;
     for name in files.list().unwrap() {
         for offset in offsets_to_corrupt(&files, &name) {
-            let mut files = files.clone();
-            files.flip(&name, offset, 0x10);
+            let files = flipped(&files, &name, offset, 0x10);
             let context = format!("{name} at {offset}");
             if check_unsealed(&files, &states, &context) == Recovery::SilentLoss {
                 lost += 1;
@@ -100,13 +105,11 @@ fn zeroed_and_unreadable_sectors_are_harmless_or_detected() {
                     let context = format!("seed {seed}, {name} from {begin} to {end}");
                     let mut zeroed = files.clone();
                     zeroed.zero(&name, begin..end);
-                    let recovery = check_recovery(&zeroed, &states, &context);
-                    assert_ne!(recovery, Recovery::SilentLoss, "{context}");
+                    check_no_silent_loss(&zeroed, &states, &context);
 
                     let mut unreadable = files.clone();
                     unreadable.set_unreadable(&name, begin as u64..end as u64);
-                    let recovery = check_recovery(&unreadable, &states, &context);
-                    assert_ne!(recovery, Recovery::SilentLoss, "{context}");
+                    check_no_silent_loss(&unreadable, &states, &context);
                 }
             }
         }
@@ -125,8 +128,7 @@ fn an_unreadable_sector_is_not_mistaken_for_a_torn_write() {
                 let context = format!("seed {seed}, {name} from {begin}");
                 let mut files = files.clone();
                 files.set_unreadable(&name, begin..begin + 512);
-                let recovery = check_recovery(&files, &states, &context);
-                assert_ne!(recovery, Recovery::SilentLoss, "{context}");
+                let recovery = check_no_silent_loss(&files, &states, &context);
                 refused += usize::from(name != SEGMENT_LIST && recovery == Recovery::Refused);
             }
         }
@@ -218,20 +220,12 @@ fn a_truncated_or_deleted_file_is_harmless_or_detected() {
                 let context = format!("seed {seed}, {name} cut to {bytes}");
                 let mut files = files.clone();
                 files.cut(&name, bytes);
-                assert_ne!(
-                    check_recovery(&files, &states, &context),
-                    Recovery::SilentLoss,
-                    "{context}"
-                );
+                check_no_silent_loss(&files, &states, &context);
             }
             let context = format!("seed {seed}, {name} is gone");
             let mut files = files.clone();
             files.lose(&name);
-            assert_ne!(
-                check_recovery(&files, &states, &context),
-                Recovery::SilentLoss,
-                "{context}"
-            );
+            check_no_silent_loss(&files, &states, &context);
             if name == SEGMENT_LIST {
                 let created = Wal::create(files, TINY_LIMITS, 0);
                 assert_eq!(
@@ -260,11 +254,7 @@ fn misplaced_records_are_ignored() {
                     files.flip(to, offset, mask);
                 }
                 let context = format!("{from} at {begin} over {to} at {target}");
-                assert_ne!(
-                    check_recovery(&files, &states, &context),
-                    Recovery::SilentLoss,
-                    "{context}"
-                );
+                check_no_silent_loss(&files, &states, &context);
             }
         }
     }
@@ -319,11 +309,7 @@ fn append(wal: &mut Wal<MemoryFiles>, states: &mut Vec<Log>, term: u64, indices:
     let mut model = states.last().unwrap().clone();
     let mut write = model.seal_write();
     write.hard_state.term = Term(term);
-    let id = |index| LogId {
-        term: Term(term),
-        index: Index(index),
-    };
-    let entries = indices.map(|index| random_entry(id(index), &mut rng));
+    let entries = indices.map(|index| random_entry(id(index, term), &mut rng));
     write.entries = entries.collect();
     model.apply(&write);
     wal.append(&write).unwrap();
@@ -353,8 +339,7 @@ fn a_lost_write_before_the_start_of_the_log_invalidates_all_entries() {
         let files = wal.into_files();
         let mut corrupt_runs = 0;
         for offset in offsets_to_corrupt(&files, name) {
-            let mut files = files.clone();
-            files.flip(name, offset, 0x10);
+            let files = flipped(&files, name, offset, 0x10);
             let context = format!("last {last}, at {offset}");
             let recovery = check_recovery(&files, &states, &context);
             corrupt_runs += usize::from(recovery == Recovery::CorruptionReported);
@@ -383,15 +368,13 @@ fn a_pending_repair_survives_more_corruption() {
         .step_by(8)
         .collect();
     let recover_after_flip = |files: &MemoryFiles, position| {
-        let mut files = files.clone();
-        files.flip(name, position, 0x20);
+        let files = flipped(files, name, position, 0x20);
         let (_, recovered) = Wal::recover(files, TINY_LIMITS).unwrap();
         recovered
     };
     let mut corrupt_runs = 0;
     for &first in &offsets {
-        let mut files = files.clone();
-        files.flip(name, first, 0x10);
+        let files = flipped(&files, name, first, 0x10);
         let (mut wal, before) = Wal::recover(files, TINY_LIMITS).unwrap();
         if before.held.is_none() {
             continue;
@@ -429,8 +412,7 @@ fn repeated_corruption_is_harmless_or_detected() {
         for (number, (first_file, first_offset)) in
             sample_used_offsets(&files).into_iter().enumerate()
         {
-            let mut files = files.clone();
-            files.flip(&first_file, first_offset, 0x10);
+            let files = flipped(&files, &first_file, first_offset, 0x10);
             let Ok((mut wal, before)) = Wal::recover(files, TINY_LIMITS) else {
                 continue;
             };
@@ -444,14 +426,11 @@ fn repeated_corruption_is_harmless_or_detected() {
                 states.push(model.clone());
             }
             let repair_target = model.repair_target;
-            let seal = model.seal_write();
-            model.apply(&seal);
-            wal.append(&seal).unwrap();
+            seal(&mut wal, &mut model);
             for (file, offset) in sample_used_offsets(wal.files()) {
                 let context =
                     format!("seed {seed}, {first_file} at {first_offset}, then {file} at {offset}");
-                let mut files = wal.files().clone();
-                files.flip(&file, offset, 0x20);
+                let files = flipped(wal.files(), &file, offset, 0x20);
                 let Ok((_, after)) = Wal::recover(files, TINY_LIMITS) else {
                     continue;
                 };
@@ -482,7 +461,6 @@ fn repeated_corruption_is_harmless_or_detected() {
     );
 }
 
-/// A sample of the used offsets in the log's files.
 fn sample_used_offsets(files: &MemoryFiles) -> Vec<(String, usize)> {
     const SAMPLE_BYTES: usize = 24;
     let mut samples = Vec::new();
@@ -506,14 +484,9 @@ fn a_corrupt_opening_or_closing_record_loses_nothing() {
     for seed in 100..110 {
         let (files, states) = sealed_random_log(seed, 10, Trim::Nothing);
         let name = FIRST_SEGMENT;
-        let closing = files
-            .bytes(name)
-            .iter()
-            .rposition(|&byte| byte != 0)
-            .unwrap();
+        let closing = last_used_offset(&files, name);
         for offset in [0, 20, closing] {
-            let mut files = files.clone();
-            files.flip(name, offset, 0x08);
+            let files = flipped(&files, name, offset, 0x08);
             let context = format!("seed {seed}, at {offset}");
             assert_eq!(
                 check_recovery(&files, &states, &context),

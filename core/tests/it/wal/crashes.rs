@@ -4,16 +4,17 @@
 //! `fail_after(n)` makes the disk fail after `n` more changes, and `crash` drops the unsynced data
 //! that its closure does not keep.
 
+use quorate_core::Index;
 use quorate_core::rng::Rng;
 use quorate_core::wal::{Files, MemoryFiles, Wal, WalError};
-use quorate_core::{Index, LogId};
 use quorate_core_testing::Log;
 
 use super::logs::{
-    FIRST_SEGMENT, SEALS, SEGMENT_LIST, TINY_LIMITS, Trim, is_segment, new_wal, random_log,
-    random_write, reopen, sealed_random_log,
+    FIRST_SEGMENT, SEALS, SEGMENT_LIST, TINY_LIMITS, Trim, is_segment, last_used_offset, new_wal,
+    random_log, random_write, reopen, seal, sealed_random_log,
 };
-use super::recovery_check::{Recovery, check_recovery};
+use super::recovery_check::check_no_silent_loss;
+use crate::fixtures::id;
 
 /// Power loss at any call, keeping any part of the unsynced data (faults D3–D5, D11, D13).
 #[test]
@@ -45,11 +46,8 @@ fn a_crash_loses_no_acknowledged_write() {
                 Err(error) => panic!("{context}: {error}"),
                 Ok((_, recovered)) => {
                     log_exists = true;
-                    assert_eq!(
-                        (&recovered.damage, recovered.held),
-                        (&None, None),
-                        "{context}"
-                    );
+                    assert_eq!(recovered.damage, None, "{context}");
+                    assert_eq!(recovered.held, None, "{context}");
                     if recovered.torn.is_some() {
                         torn_crashes += 1;
                     } else {
@@ -92,11 +90,7 @@ fn run_until_failure(
             1 => wal.prepare(),
             2 if rng.below(4) == 0 => {
                 let after = model.last().index.0 + rng.below(3);
-                state.start = LogId {
-                    index: Index(after),
-                    ..model.last()
-                };
-                state.entries.clear();
+                state.reset(id(after, model.last().term.0));
                 allowed.push(state.clone());
                 wal.reset(state.start)
             }
@@ -194,11 +188,7 @@ fn a_deleted_segment_is_detected_after_a_power_loss() {
             let mut files = files.clone();
             files.lose(&name);
             let context = format!("seed {seed}, {name} is gone");
-            assert_ne!(
-                check_recovery(&files, &states, &context),
-                Recovery::SilentLoss,
-                "{context}"
-            );
+            check_no_silent_loss(&files, &states, &context);
         }
     }
 }
@@ -303,29 +293,17 @@ fn a_torn_tail_is_cleared() {
     let names = files.list().unwrap();
     let used = |name: &&String| is_segment(name) && files.bytes(name)[0] != 0;
     let name = names.iter().rfind(used).unwrap().clone();
-    let end = files
-        .bytes(&name)
-        .iter()
-        .rposition(|&byte| byte != 0)
-        .unwrap();
+    let end = last_used_offset(&files, &name);
     files.flip(&name, end, 0xff);
     let (mut wal, recovered) = Wal::recover(files, TINY_LIMITS).unwrap();
     let torn = recovered.torn.unwrap();
     assert_eq!(torn.file, name);
     let from = usize::try_from(torn.offset).unwrap();
     assert!(from < end);
-    assert!(
-        wal.files().bytes(&name)[from..]
-            .iter()
-            .any(|&byte| byte != 0),
-        "recovery alone changes nothing"
-    );
+    let is_cleared = |files: &MemoryFiles| files.bytes(&name)[from..].iter().all(|&byte| byte == 0);
+    assert!(!is_cleared(wal.files()), "recovery alone changes nothing");
     wal.resume().unwrap();
-    assert!(
-        wal.files().bytes(&name)[from..]
-            .iter()
-            .all(|&byte| byte == 0)
-    );
+    assert!(is_cleared(wal.files()));
 }
 
 /// The previous seal is kept, so that a torn seal loses nothing else.
@@ -337,9 +315,7 @@ fn seals_alternate_between_two_slots() {
     let mut last = None;
     for _ in 0..3 {
         let before = wal.files().bytes(SEALS).to_vec();
-        let seal = model.seal_write();
-        model.apply(&seal);
-        wal.append(&seal).unwrap();
+        seal(&mut wal, &mut model);
         let after = wal.files().bytes(SEALS);
         let changed = [0..4096, 4096..8192].map(|slot| before[slot.clone()] != after[slot]);
         assert!(changed[0] != changed[1], "a seal changes exactly one slot");

@@ -112,7 +112,6 @@ pub(super) enum Trim {
 }
 
 impl Trim {
-    /// Trims for every other seed.
     pub(super) const fn for_seed(seed: u64) -> Self {
         if seed.is_multiple_of(2) {
             Self::FirstHalf
@@ -129,13 +128,22 @@ pub(super) fn sealed_random_log(seed: u64, batches: u64, trim: Trim) -> (MemoryF
     if trim == Trim::FirstHalf {
         wal.trim(Index(model.last().index.0 / 2)).unwrap();
     }
-    let seal = model.seal_write();
-    model.apply(&seal);
+    seal(&mut wal, &mut model);
     states.push(model);
-    wal.append(&seal).unwrap();
     (wal.into_files(), states)
 }
 
 pub(super) fn is_segment(name: &str) -> bool {
     name.starts_with("wal.0")
+}
+
+pub(super) fn seal(wal: &mut Wal<MemoryFiles>, model: &mut Log) {
+    let write = model.seal_write();
+    model.apply(&write);
+    wal.append(&write).unwrap();
+}
+
+pub(super) fn last_used_offset(files: &MemoryFiles, name: &str) -> usize {
+    let bytes = files.bytes(name);
+    bytes.iter().rposition(|&byte| byte != 0).unwrap()
 }

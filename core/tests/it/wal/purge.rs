@@ -6,7 +6,7 @@ use quorate_core::raft::{Entry, Payload};
 use quorate_core::wal::{Files, LogPurge, MemoryFiles, Wal};
 use quorate_core::{ClusterTime, HardState, Index, LogId, Term, Write};
 
-use super::logs::{TINY_LIMITS, new_wal};
+use super::logs::{new_wal, reopen};
 use crate::fixtures::set_value;
 
 fn append(wal: &mut Wal<MemoryFiles>, term: u64, index: u64, text: &str) {
@@ -59,7 +59,7 @@ fn a_purge_waits_for_a_checkpoint_and_recycles_no_old_file() {
     assert!(has_secret(wal.files()));
     assert_eq!(wal.purge(Index(40), Index(42)), Ok(LogPurge::Done));
     assert!(!has_secret(wal.files()));
-    let (_, recovered) = Wal::recover(wal.into_files(), TINY_LIMITS).unwrap();
+    let (_, recovered) = reopen(wal);
     assert_eq!(
         (recovered.start.index, recovered.entries.len()),
         (Index(41), 18)
@@ -77,6 +77,6 @@ fn a_purge_does_not_wait_for_an_entry_that_was_overwritten() {
     append(&mut wal, 2, 41, "later");
     assert_eq!(wal.purge(Index(40), Index(42)), Ok(LogPurge::Done));
     assert!(!has_secret(wal.files()));
-    let (wal, _) = Wal::recover(wal.into_files(), TINY_LIMITS).unwrap();
+    let (wal, _) = reopen(wal);
     assert_eq!((wal.last().term, wal.last().index), (Term(2), Index(41)));
 }

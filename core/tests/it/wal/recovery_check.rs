@@ -87,13 +87,17 @@ pub(super) fn check_recovery(files: &MemoryFiles, states: &[Log], context: &str)
         repair(&mut wal, &recovered, last, context);
     }
     let (wal, repaired) = reopen(wal);
-    assert_eq!(
-        (&repaired.damage, repaired.held),
-        (&None, None),
-        "{context}"
-    );
+    assert_eq!(repaired.damage, None, "{context}");
+    assert_eq!(repaired.held, None, "{context}");
     check_further_writes(wal, Log::from(repaired), context);
     Recovery::CorruptionReported
+}
+
+#[track_caller]
+pub(super) fn check_no_silent_loss(files: &MemoryFiles, states: &[Log], context: &str) -> Recovery {
+    let recovery = check_recovery(files, states, context);
+    assert_ne!(recovery, Recovery::SilentLoss, "{context}");
+    recovery
 }
 
 /// Repairs the log as a leader would, by appending everything after the last matching entry.

@@ -5,10 +5,11 @@ use std::fmt::Write as _;
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::rng::Rng;
 use quorate_core::wal::{Files, MemoryFiles, Wal, WalLimits};
-use quorate_core::{ClusterTime, HardState, Index, LogId, NodeId, Term, Write, WriteSeq};
+use quorate_core::{ClusterTime, HardState, Index, NodeId, Term, Write, WriteSeq};
 use quorate_core_testing::Log;
 
 use super::logs::{SEALS, TINY_LIMITS, new_wal, random_entry, random_write, reopen};
+use crate::fixtures::id;
 use crate::golden::{assert_golden, hex, testdata};
 
 #[test]
@@ -32,20 +33,13 @@ fn written_data_is_read_back() {
                 trimmed_below = trimmed_below.max(below);
             }
             if rng.below(20) == 0 {
-                model.start = LogId {
-                    index: Index(model.last().index.0 + 3),
-                    ..model.last()
-                };
-                model.entries.clear();
+                model.reset(id(model.last().index.0 + 3, model.last().term.0));
                 wal.reset(model.start).unwrap();
             }
             if rng.below(5) == 0 {
                 let (reopened, recovered) = reopen(wal);
-                assert_eq!(
-                    (&recovered.damage, recovered.held),
-                    (&None, None),
-                    "seed {seed}"
-                );
+                assert_eq!(recovered.damage, None, "seed {seed}");
+                assert_eq!(recovered.held, None, "seed {seed}");
                 assert!(
                     model.matches(&recovered),
                     "seed {seed}\n{model:#?}\n{recovered:#?}"
@@ -90,24 +84,11 @@ fn a_batch_larger_than_a_segment_gets_one_of_its_own() {
     let mut model = Log::default();
     let mut rng = Rng::new(6);
     for count in [1, 40, 1, 3, 80, 80, 1] {
-        let mut after = model.last();
-        let mut entries = Vec::new();
-        for _ in 0..count {
-            after = LogId {
-                term: Term(1),
-                index: after.index.next(),
-            };
-            entries.push(random_entry(after, &mut rng));
-        }
-        let write = Write {
-            seq: model.seq.next(),
-            hard_state: HardState {
-                term: Term(1),
-                vote: None,
-            },
-            entries: entries.into(),
-            install: None,
-        };
+        let last = model.last().index.0;
+        let entries = (last + 1..=last + count).map(|index| random_entry(id(index, 1), &mut rng));
+        let mut write = model.seal_write();
+        write.hard_state.term = Term(1);
+        write.entries = entries.collect();
         wal.append(&write).unwrap();
         model.apply(&write);
         let (reopened, recovered) = reopen(wal);
@@ -132,10 +113,7 @@ fn the_format_is_stable() {
         vote: Some(NodeId(7)),
     };
     let entries = [1, 2].map(|index| Entry {
-        id: LogId {
-            term: Term(1),
-            index: Index(index),
-        },
+        id: id(index, 1),
         stamp: ClusterTime(1000 * index),
         payload: Payload::Empty,
     });
