@@ -145,7 +145,9 @@ fn each_line_for_the_journal_has_its_priority() {
         found.dedup();
         found.concat()
     };
-    let flags = ["--log-outputs=systemd/journal", "--max-wals=1"];
+    // If another test holds the default peer port, the log has one more line.
+    let peers = "--listen-peer-urls=http://127.0.0.1:0";
+    let flags = ["--log-outputs=systemd/journal", "--max-wals=1", peers];
     assert_eq!(priorities(&mut command(&data, &flags), 0), "643");
     assert_eq!(priorities(&mut command(&data, &flags), 1), "");
     assert_eq!(priorities(&mut command(&data, &["--nmae"]), 0), "3");
