@@ -112,8 +112,10 @@ impl Record {
         self.link().requests.fetch_add(1, Relaxed);
         let open = |core: &mut Core, now, handle| {
             let id = core.open_request(self.0.id, handle);
-            // Otherwise a burst could use up the budget before its last heads are charged.
-            let is_prepaid = core.is_plentiful() && core.take(now, id, ChargeKind::Brief, all);
+            // Otherwise a burst could use up the budget before its last heads are charged, which
+            // closes a guest's connection.
+            let may_prepay = core.is_plentiful() && !self.is_guest();
+            let is_prepaid = may_prepay && core.take(now, id, ChargeKind::Brief, all);
             if !is_prepaid {
                 core.force_input(now, id, allocated);
             }

@@ -240,8 +240,7 @@ async fn unread_metrics_on_a_client_port_fit_the_budget() {
     let length = member.get(0, "/metrics").await.body.len();
     let stream = TcpStream::connect(member.addresses()[0]).await;
     let mut stream = stream.expect("a connection");
-    // The responses would exceed the budget. Far more requests get the connection closed at once.
-    let held = timeout(TIMEOUT, unread_scrapes(&mut stream, 300)).await;
+    let held = timeout(TIMEOUT, unread_scrapes(&mut stream, 1000)).await;
     let held = held.expect("a response to each request") as usize;
     assert!(
         held > 0 && held * length < BUDGET,

@@ -63,7 +63,7 @@ struct State<S> {
     stream: LenientAuthority<MeteredStream<S>>,
     connection: Connection,
     read: usize,
-    /// Why this turn reads nothing more, if so.
+    /// Why the last read of this turn returned nothing, if so.
     stop: Option<Stop>,
     decoded_requests: usize,
     /// The SETTINGS frames in the current period, and when that began.
@@ -172,10 +172,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
         if state.stream.output.is_empty() {
             state.decoded_requests = before.requests;
         }
-        if state.read >= TURN_BYTES || unanswered.load(SeqCst) >= UNANSWERED_MAX {
+        // Reading resumes within the turn once requests are accepted, so that the heads of a burst
+        // are charged before its handlers take the memory.
+        let is_at_limit = state.read >= TURN_BYTES || unanswered.load(SeqCst) >= UNANSWERED_MAX;
+        if is_at_limit || state.stop == Some(Stop::NoInput) {
             state.stop.get_or_insert(Stop::AtLimit);
-        }
-        if state.stop.is_some() {
             return Poll::Pending;
         }
         let wanted = state.stream.rewriter.skip + READ_BYTES;
