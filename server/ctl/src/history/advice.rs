@@ -10,27 +10,36 @@ use crate::output::printable;
 /// Limits the search for the last change.
 const PAGES_MAX: usize = 16;
 
-/// The command that undoes the last change to `keys`. The oldest point would be closer to the time
-/// that was asked for, but in a new cluster it has no keys, so an undo to it deletes all.
-pub(crate) async fn undo_last_change(client: &Client, keys: &KeyFilter) -> Option<String> {
+/// The command that undoes the last change to `keys`, up to the revision `until`. The oldest point
+/// would be closer to the time that was asked for, but in a new cluster it has no keys, so an undo
+/// to it deletes all.
+pub(crate) async fn undo_last_change(
+    client: &Client,
+    keys: &KeyFilter,
+    until: Option<i64>,
+) -> Option<String> {
     let (mut pages, mut last) = (Pages::new(client, keys.range(), None), None);
     pages.has_values = false;
     for _ in 0..PAGES_MAX {
         match pages.next().await.ok()? {
             Next::Changes(changes) => {
-                let found = changes.iter().rfind(|it| keys.contains(&it.kv.key));
+                let mut matching = changes.iter().filter(|it| keys.contains(&it.kv.key));
+                let found = matching.rfind(|it| until.is_none_or(|end| it.revision <= end));
                 last = found.map(|it| it.revision - 1).or(last);
             }
             Next::Gap(_) => last = None,
-            Next::End => return Some(command_line("to", last?.max(1).into())),
+            Next::End => {
+                let until = until.map(|it| format!(" --until {it}")).unwrap_or_default();
+                return Some(command_line(&format!("--to {}{until}", last?.max(1))));
+            }
         }
     }
     None
 }
 
-/// The running command, with `revision` for `flag` or else without that flag. It also lacks
-/// `--until`, and prompts for the password instead of showing it.
-pub(super) fn command_line(flag: &str, revision: Option<i64>) -> String {
+/// The running command, with `points` in place of its `--to`. It lacks its own `--until`, and
+/// prompts for the password instead of showing it.
+pub(super) fn command_line(points: &str) -> String {
     let (mut arguments, mut words) = (env::args_os(), Vec::new());
     let without_password = |text: &str| quote(text.split(':').next().unwrap_or(text).as_bytes());
     while let Some(argument) = arguments.next() {
@@ -38,12 +47,11 @@ pub(super) fn command_line(flag: &str, revision: Option<i64>) -> String {
         let has_value = text.contains('=');
         let name = text.strip_prefix('-').map(|it| it.trim_start_matches('-'));
         match name.and_then(|it| it.split('=').next()).unwrap_or_default() {
-            name if [flag, "until", "password"].contains(&name) => {
+            name @ ("to" | "until" | "password") => {
                 if !has_value {
                     arguments.next();
                 }
-                let revision = revision.filter(|_| name == flag);
-                words.extend(revision.map(|it| format!("--{flag} {it}")));
+                words.extend((name == "to").then(|| points.to_owned()));
             }
             "u" | "yu" | "user" | "username" if !has_value => {
                 let user = arguments.next().unwrap_or_default();

@@ -67,7 +67,7 @@ impl History {
                 .resolve("--until", until)
                 .await?
                 .map_err(|unknown| {
-                    let command = advice::command_line("until", None);
+                    let command = advice::command_line("");
                     let message =
                         format!("{unknown}. This lists the changes up to now:\n  {command}");
                     Error::new(message).with_exit(exit::REQUEST_FAILED)

@@ -198,7 +198,12 @@ impl Undo {
                 Ok(resolved) => return Ok(resolved),
                 Err(reason) => sources::history_unavailable(&reason),
             };
-            let Some(command) = undo_last_change(&client, &self.keys).await else {
+            let until = match self.until {
+                Some(until) => resolver.resolve("--until", until).await?.ok(),
+                None => None,
+            };
+            let until = until.map(|it| it.revision);
+            let Some(command) = undo_last_change(&client, &self.keys, until).await else {
                 return Err(error);
             };
             let message = format!("{error}. This undoes the last change:\n  {command}");

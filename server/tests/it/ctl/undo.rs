@@ -99,6 +99,13 @@ async fn the_error_for_a_time_before_the_cluster_has_a_command_that_works() {
         .await;
         assert_eq!(value(&client, prefix).await, Some("kept".into()));
     }
+    put(&client, "/u/a", "kept").await;
+    let mistake = put(&client, "/u/a", "wrong").await;
+    put(&client, "/u/b", "kept").await;
+    follow(format!("undo /u/ --to 9m --until {mistake} -y --settle=0s")).await;
+    for key in ["/u/a", "/u/b"] {
+        assert_eq!(value(&client, key).await, Some("kept".into()));
+    }
     assert_contains(&follow("history /o --until 10m".to_owned()).await, "later");
 }
 
