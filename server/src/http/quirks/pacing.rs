@@ -28,6 +28,10 @@ use crate::http::meter::MeteredStream;
 /// The bytes that a connection reads in one turn, which is one poll of its task.
 const TURN_BYTES: usize = 64 << 10;
 
+/// A request counts as this much of a turn at least. A new connection is a guest until a handler
+/// has run, so the heads of one turn must fit the guests' share of the smallest budget.
+const REQUEST_BYTES_MIN: usize = 64;
+
 /// The most frames that may have reached no request since the socket last took output. One read can
 /// exceed this, by up to `READ_BYTES` of frames.
 const UNANSWERED_MAX: usize = 256;
@@ -186,7 +190,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
         let (length, rewriter) = (part.filled().len(), &state.stream.rewriter);
         let (after, buffered) = (rewriter.counts, rewriter.buffered_bytes());
         buffer.advance(length);
-        state.read += length;
+        state.read += length.max((after.requests - before.requests) * REQUEST_BYTES_MIN);
         state.stop = polled.is_pending().then_some(Stop::NoInput);
         state.stream.stream.on_buffered(buffered);
         let trailers = (after.trailers - before.trailers) * TRAILERS_FRAMES;
