@@ -399,7 +399,7 @@ const PROXY: &[Flag] = &[
     flag(Supported, "proxy-write-timeout", "MS", "5000",
         "Timeout for sending to a member; 0 disables it."),
     flag(Supported, "proxy-read-timeout", "MS", "0",
-        "Idle timeout for a member's response, including watches; 0 disables it."),
+        "Idle timeout for a member's response, except in shared v2 watches; 0 disables it."),
 ];
 
 const EXPERIMENTS: &[Flag] = &[
