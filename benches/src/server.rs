@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -173,8 +172,7 @@ pub fn quorate_binary() -> io::Result<PathBuf> {
     if let Some(prebuilt) = std::env::var_os("BENCH_QUORATE") {
         return Ok(prebuilt.into());
     }
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = Command::new(cargo)
+    let built = quorate_harness::cargo()
         .args(["build", "--release", "--quiet", "-p", "quorate", "--bins"])
         .status()?;
     if !built.success() {

@@ -22,7 +22,7 @@ mod workload;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, process, thread};
 
@@ -235,7 +235,7 @@ fn run_round<'a>(
 }
 
 fn build_server() -> Result<PathBuf> {
-    let output = Command::new(env!("CARGO"))
+    let output = quorate_harness::cargo()
         .args(["build", "--release", "-p", "quorate", "--bin", "quorate"])
         .arg("--message-format=json-render-diagnostics")
         .current_dir(env!("CARGO_MANIFEST_DIR"))

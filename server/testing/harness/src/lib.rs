@@ -24,5 +24,5 @@ mod wait;
 pub use cluster::Cluster;
 pub use member::Member;
 pub use ports::free_address;
-pub use process::{Process, Signal, memory};
+pub use process::{Process, Signal, cargo, memory};
 pub use wait::{TimedOut, Wait};

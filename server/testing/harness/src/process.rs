@@ -2,7 +2,7 @@
 
 use std::ops::{Deref, DerefMut};
 use std::process::{Child, Command};
-use std::{fs, io};
+use std::{env, fs, io};
 
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
@@ -68,4 +68,16 @@ pub fn memory(process: u32, name: &str) -> io::Result<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     Ok(kib.ok_or_else(|| io::Error::other(format!("no {name}")))? * 1024)
+}
+
+/// A cargo command without the variables that cargo sets for the programs that it runs. If the
+/// build script of ring saw those, most crates would be compiled again.
+#[must_use]
+pub fn cargo() -> Command {
+    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    let is_set = |name: &str| name.starts_with("CARGO_PKG_") || name == "CARGO_MANIFEST_DIR";
+    for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_set)) {
+        cargo.env_remove(name);
+    }
+    cargo
 }

@@ -4,7 +4,6 @@
 //! this module runs cargo, so that the programs are never older than their source.
 
 use std::path::Path;
-use std::process::Command;
 use std::sync::LazyLock;
 use std::{env, fs};
 
@@ -44,16 +43,11 @@ fn build() -> String {
     } else {
         ("--profile=release", "release")
     };
-    let mut cargo = Command::new(env!("CARGO"));
+    let mut cargo = quorate_harness::cargo();
     cargo.current_dir(server_directory()).arg("build");
     cargo.args([profile, "--quiet", "--bin=quorate", "--bin=quoratectl"]);
     // An example makes cargo select the features with which it has built the tests.
     cargo.args(["--workspace", "--example=trouble_client"]);
-    // Cargo sets these for a test. The build script of ring would run again if it saw them.
-    let is_for_test = |name: &str| name.starts_with("CARGO_PKG_") || name == "CARGO_MANIFEST_DIR";
-    for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_for_test)) {
-        cargo.env_remove(name);
-    }
     let status = cargo.arg("--target-dir").arg(&target).status();
     assert!(status.expect("cargo runs").success(), "{cargo:?} failed");
     target.join(directory).join("quorate").display().to_string()
