@@ -138,6 +138,8 @@ impl Operator {
 impl Lab {
     /// Starts a member, which must exit and print `advice`.
     async fn expect_refusal(&mut self, member: usize, flags: &[&str], advice: &str) {
+        // The other members may log an error too.
+        self.has_had_problem.set(true);
         let since = self.cluster.log(member).len();
         self.run(member, flags);
         assert_eq!(self.cluster.wait_for_exit(member).await, Some(1));
