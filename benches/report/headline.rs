@@ -1,4 +1,4 @@
-//! Measures the README's figures: three members, in runs long enough to include background work.
+//! Measures three members in runs long enough to include background work.
 
 use std::io;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use crate::sample::{Metric, Sample};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Section {
-    /// The README's figures, in runs of at least 30 s
+    /// Three members, in runs of at least 30 s
     #[cfg(target_os = "linux")]
     Headline,
     /// Throughput, latency and CPU time of the v2 API
