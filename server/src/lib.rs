@@ -98,5 +98,8 @@ pub mod version;
 
 #[doc(hidden)]
 pub use compat::*;
+#[cfg(runbooks_in_main)]
+#[doc(hidden)]
+pub use console::set_runbooks;
 #[doc(hidden)]
 pub use statefulset::rollout;

@@ -2,6 +2,10 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(runbooks_in_main)]
+#[path = "console/runbooks.rs"]
+mod runbooks;
+
 use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io::{self, Write as _};
@@ -66,6 +70,8 @@ fn fail(error: &dyn Display) -> ExitCode {
 }
 
 fn run(options: Options) -> Result<(), ServeError> {
+    #[cfg(runbooks_in_main)]
+    quorate::set_runbooks(runbooks::PAGES);
     let (log_level, log) = logging::start_with(&options)?;
     serve(options, log_level).inspect_err(|error| log.log_exit(error))
 }

@@ -1,6 +1,9 @@
 //! The web console at `/ui/`: static files that run in the browser and call the public APIs.
 //! They hold no data, so they are served without authentication.
 
+#[cfg(not(runbooks_in_main))]
+mod runbooks;
+
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
@@ -20,7 +23,9 @@ macro_rules! embed {
 }
 
 /// Paths below `/ui`, with their contents.
-const ASSETS: &[(&str, &str)] = embed!["assets":
+type Files = &'static [(&'static str, &'static str)];
+
+const ASSETS: Files = embed!["assets":
     "/api/access.js",
     "/api/changes.js",
     "/api/cluster.js",
@@ -85,24 +90,25 @@ const ASSETS: &[(&str, &str)] = embed!["assets":
     "/views/value.js",
 ];
 
-/// The pages that findings cite, so that their links need neither the internet nor the source.
-/// `manual` is a symbolic link, which `cargo package` follows.
-const RUNBOOKS: &[(&str, &str)] = embed![".":
-    "/manual/backup.md",
-    "/manual/clustering.md",
-    "/manual/configuration.md",
-    "/manual/incidents.md",
-    "/manual/limits.md",
-    "/manual/load.md",
-    "/manual/membership.md",
-    "/manual/operations.md",
-    "/manual/production.md",
-    "/manual/quoratectl.md",
-    "/manual/releases.md",
-    "/manual/security.md",
-    "/manual/troubleshooting.md",
-    "/manual/undo.md",
-];
+/// Like [`ASSETS`], for the pages of the manual. `build.rs` explains why `main.rs` may embed them.
+#[cfg(runbooks_in_main)]
+static RUNBOOKS: std::sync::OnceLock<Files> = std::sync::OnceLock::new();
+
+/// Gives the console its runbooks. Only the first call has an effect.
+#[cfg(runbooks_in_main)]
+pub fn set_runbooks(pages: Files) {
+    RUNBOOKS.get_or_init(|| pages);
+}
+
+#[cfg(runbooks_in_main)]
+fn runbooks() -> Files {
+    RUNBOOKS.get().copied().unwrap_or_default()
+}
+
+#[cfg(not(runbooks_in_main))]
+const fn runbooks() -> Files {
+    runbooks::PAGES
+}
 
 /// Serves the file at `path`, the part of the request path that follows `/ui`.
 pub(crate) fn serve(head: &Parts, path: &[u8]) -> Reply {
@@ -115,7 +121,7 @@ pub(crate) fn serve(head: &Parts, path: &[u8]) -> Reply {
         b"/" => b"/index.html",
         _ => path,
     };
-    let mut files = ASSETS.iter().chain(RUNBOOKS);
+    let mut files = ASSETS.iter().chain(runbooks());
     let Some(&(name, content)) = files.find(|(name, _)| name.as_bytes() == path) else {
         return reply::not_found();
     };
