@@ -14,8 +14,13 @@ requests in batches of 64. Checkpoints are rare at that length, so their column 
     v2-put, v2-get       the same as put-256 and range, with one HTTP/1.1 connection for each
                          request of a batch
 
-`--check` fails if a count of the driver or the serving threads is 3% above that in the manual. The
-counts depend on the compiler's version, and on the processor's vector instructions.
+Work that runs on timers grows with the elapsed time instead of the requests. It is taken out of the
+threads' counts, and has the column "Timers". The client and the server share one CPU with real-time
+priority, which fixes the order of their threads.
+
+`--check` fails if a count of the driver or the serving threads is 3% above that in
+instructions.txt, and `--record` writes that file. The counts depend on the compiler's version, and
+on the processor's vector instructions.
 
 `--profiles DIR` keeps each thread's profile for `callgrind_annotate`. The server must be built with
 rustix's feature `use-libc-auxv`, as this workspace is; others crash under valgrind at start.
@@ -45,7 +50,18 @@ TOLERANCE = 1.03
 TIMEOUT_SECONDS = 120
 DATA, HEADERS, RESET, SETTINGS, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 7, 8
 END_STREAM, END_HEADERS, ACK = 1, 4, 1
-COLUMNS = ["Driver", "Serving", "WAL", "Checkpoint", "Other"]
+COLUMNS = ["Driver", "Serving", "WAL", "Checkpoint", "Other", "Timers"]
+CHECKED_COLUMNS = ["Driver", "Serving"]
+BASELINE = Path(__file__).with_suffix(".txt")
+# The functions that run on timers. Each is `#[inline(never)]`, and none calls another.
+PERIODIC = [
+    "quorate::admin::metrics::read_counters",
+    "quorate::admin::top::close_frame",
+    "quorate::admission::budget::Budget::measure",
+    "quorate::usage::leases::Holders::begin_sweep",
+    "quorate::usage::leases::Holders::update",
+    "quorate::usage::leases::deadlines",
+]
 # The kernel cuts thread names to 15 characters.
 THREADS = {
     "quorate": "Driver",
@@ -206,6 +222,27 @@ def monitor(pid: int, *command: str) -> str:
     return subprocess.check_output(vgdb, stderr=subprocess.STDOUT, timeout=TIMEOUT_SECONDS).decode()
 
 
+def periodic_instructions(profile: str) -> int:
+    """Sums the instructions of the PERIODIC functions, with those of the functions that they call.
+
+    The lines after `fn=NAME` that start with a position hold that function's own costs, and the
+    inclusive costs of its calls.
+    """
+    total, is_periodic = 0, False
+    for line in profile.splitlines():
+        if line.startswith("fn="):
+            # callgrind appends the depth to a call that it takes for a recursion, as in `name'2`.
+            is_periodic = line.removeprefix("fn=").partition("'")[0] in PERIODIC
+        elif is_periodic and (cost := re.fullmatch(r"[-+*\d]+ (\d+)", line)):
+            total += int(cost[1])
+    return total
+
+
+def missing_periodic_functions(server: str) -> list[str]:
+    symbols = subprocess.check_output(["nm", "--demangle", server], text=True)
+    return [name for name in PERIODIC if f" {name}\n" not in symbols]
+
+
 def count(pid: int, profiles: Path, workload: str) -> Counter[str]:
     """Sums the instructions since the last `zero` by column, and saves each thread's profile."""
     monitor(pid, "dump")
@@ -218,23 +255,53 @@ def count(pid: int, profiles: Path, workload: str) -> Counter[str]:
     for path in list(profiles.glob("dump.*-*")):
         thread = int(path.name.rpartition("-")[2])
         column = columns.get(thread, "Other")
-        counts[column] += sum(map(int, re.findall(r"^totals: (\d+)", path.read_text(), re.M)))
+        profile = path.read_text()
+        periodic = periodic_instructions(profile)
+        counts[column] += sum(map(int, re.findall(r"^totals: (\d+)", profile, re.M))) - periodic
+        counts["Timers"] += periodic
         path.rename(profiles / f"{workload}.{column.lower()}.{thread}")
     return counts
 
 
-def regressions(workload: str, counts: dict[str, int]) -> list[str]:
-    """Compares counts with the workload's row in the manual."""
-    manual = (ROOT / "docs/benchmarks.md").read_text()
-    row = re.search(rf"^\| `{workload}`.*?\| ([\d,]+) \| ([\d,]+) \|", manual, re.M)
-    if row is None:
-        return [f"{workload} has no row in docs/benchmarks.md"]
-    recorded = zip(COLUMNS, (int(it.replace(",", "")) for it in row.groups()), strict=False)
-    return [
-        f"{workload}: {column} has {counts[column]:,}, and the manual {most:,}"
-        for column, most in recorded
-        if counts[column] > most * TOLERANCE
+def read_baseline() -> dict[str, dict[str, int]]:
+    """Returns the recorded counts, by workload and column."""
+    rows = [line.split() for line in BASELINE.read_text().splitlines() if not line.startswith("#")]
+    return {row[0]: dict(zip(CHECKED_COLUMNS, map(int, row[1:]), strict=True)) for row in rows}
+
+
+def write_baseline(results: dict[str, dict[str, int]]) -> None:
+    lines = [
+        "# Instructions per request, without timers. `instructions.py --record` writes this file.",
+        "# Workload" + "".join(f"{column:>12}" for column in CHECKED_COLUMNS),
     ]
+    for workload, counts in results.items():
+        lines.append(f"{workload:10}" + "".join(f"{counts[it]:>12}" for it in CHECKED_COLUMNS))
+    BASELINE.write_text("\n".join(lines) + "\n")
+
+
+def regressions(workload: str, counts: dict[str, int]) -> list[str]:
+    """Compares counts with the workload's baseline."""
+    recorded = read_baseline().get(workload)
+    if recorded is None:
+        return [f"{workload} has no row in {BASELINE.name}"]
+    return [
+        f"{workload}: {column} has {counts[column]:,}, and {BASELINE.name} {baseline:,}"
+        for column, baseline in recorded.items()
+        if counts[column] > baseline * TOLERANCE
+    ]
+
+
+def fix_thread_order() -> None:
+    """Makes each thread of this process and its children run until it blocks, one at a time.
+
+    Otherwise the kernel decides when the driver interrupts a serving thread, and so into how many
+    rounds a batch is split. On a busy machine, that adds a tenth to the driver's count.
+    """
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    try:
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+    except PermissionError:
+        print("warning: SCHED_FIFO needs root; the driver's counts will vary", file=sys.stderr)
 
 
 def main() -> None:
@@ -246,17 +313,27 @@ def main() -> None:
     parser.add_argument("--requests", type=int, default=8192, help="per workload")
     workloads = [*V2_WORKLOADS, *WORKLOADS]
     parser.add_argument("--workload", action="append", choices=workloads, help="default: all")
-    parser.add_argument("--check", action="store_true", help="compare with docs/benchmarks.md")
+    action = parser.add_mutually_exclusive_group()
+    action.add_argument("--check", action="store_true", help=f"compare with {BASELINE.name}")
+    action.add_argument("--record", action="store_true", help=f"write {BASELINE.name}")
     parser.add_argument("--profiles", type=Path, help="directory in which to keep the profiles")
     options = parser.parse_args()
     if not 0 < options.requests <= options.keys:
         parser.error("--requests must be from 1 to --keys")
+    if missing := missing_periodic_functions(options.server):
+        print(f"warning: Timers lacks {', '.join(missing)}: no such symbol", file=sys.stderr)
+        if options.record:
+            sys.exit("the baseline would include timers; update PERIODIC")
     profiles = options.profiles or new_directory()
     profiles.mkdir(parents=True, exist_ok=True)
     command = ["valgrind", "--quiet", "--tool=callgrind", "--separate-threads=yes"]
-    command += ["--instr-atstart=no", f"--callgrind-out-file={profiles}/dump"]
+    command += ["--instr-atstart=no", "--compress-strings=no"]
+    command += [f"--callgrind-out-file={profiles}/dump"]
     # Under callgrind, every request would count as slow.
     flags = ["--worker-threads=2", "--log-level=error", "--log-slow-requests=0"]
+    # Each heartbeat is a round of the driver, and checkpoints must follow the bytes alone.
+    flags += ["--heartbeat-interval=5000", "--election-timeout=50000", "--checkpoint-interval=24h"]
+    fix_thread_order()
     with Member(options.server, "default", None, *flags, prefix=command) as member:
         member.until("a read", lambda: member.call("kv/range", key=b64("/")), TIMEOUT_SECONDS)
         pid, port = member.child.pid, int(member.url.rpartition(":")[2])
@@ -274,6 +351,8 @@ def main() -> None:
             each = {column: counts[column] // len(numbers) for column in COLUMNS}
             print(f"{workload:10}" + "".join(f"{it:>12,}" for it in each.values()), flush=True)
             failures += regressions(workload, each) if options.check else []
+            if options.record:
+                write_baseline(read_baseline() | {workload: each})
     if failures:
         sys.exit("\n".join(failures))
 

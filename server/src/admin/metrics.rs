@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Response};
+use quorate_runtime::Node;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -65,10 +66,15 @@ pub(crate) async fn sample(app: Arc<App>) {
     let mut shutdown = pin!(stopping(&app.node));
     while timeout(SAMPLE_INTERVAL, &mut shutdown).await.is_err() {
         let node = app.node.clone();
-        if let Ok(text) = spawn_blocking(move || counters(&node.metrics().encode())).await {
+        if let Ok(text) = spawn_blocking(move || read_counters(&node)).await {
             app.process.health.counters.push(Instant::now(), text);
         }
     }
+}
+
+#[inline(never)] // `benches/instructions.py` finds periodic work by name.
+fn read_counters(node: &Node) -> String {
+    counters(&node.metrics().encode())
 }
 
 async fn scrape_charged(

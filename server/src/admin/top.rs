@@ -135,13 +135,7 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
             let peers = diagnostics.flat_map(|it| it.peers.into_values());
             let round_trips = peers.filter_map(|peer| Some((peer.name, peer.round_trip?)));
             let (app, budget) = (Arc::clone(&app), Arc::clone(&budget));
-            let close = move || {
-                budget.collect_activity(app.node.v3_header().revision);
-                let now = Meters::read(&app.node);
-                let vitals = now.since(&last, round_trips.collect());
-                app.process.activity.close_frame(vitals);
-                now
-            };
+            let close = move || close_frame(&app, &budget, &last, round_trips.collect());
             last = spawn_blocking(close).await.ok()?;
         }
     };
@@ -150,6 +144,21 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
         // It ends only if its blocking task fails.
         None::<()> = sampling => {}
     }
+}
+
+/// Ends the frame that began at `last`, and returns the meters at which the next one begins.
+#[inline(never)] // `benches/instructions.py` finds periodic work by name.
+fn close_frame(
+    app: &App,
+    budget: &Budget,
+    last: &Meters,
+    round_trips: BTreeMap<String, Duration>,
+) -> Meters {
+    budget.collect_activity(app.node.v3_header().revision);
+    let now = Meters::read(&app.node);
+    let vitals = now.since(last, round_trips);
+    app.process.activity.close_frame(vitals);
+    now
 }
 
 struct Meters {

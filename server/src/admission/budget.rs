@@ -233,6 +233,7 @@ impl Budget {
         }
     }
 
+    #[inline(never)] // `benches/instructions.py` finds periodic work by name.
     pub(super) fn measure(&self) {
         if let Some(resident) = self.resident.get()
             && let Some(bytes) = resident.bytes()

@@ -84,9 +84,7 @@ impl LeaseHolders {
             };
             for batch in ids.chunks(SWEEP_BATCH) {
                 let (batch, started) = (batch.to_vec(), Instant::now());
-                let read = move |store: &Store| {
-                    Vec::from_iter(batch.into_iter().map(|id| (id, deadline(store, id))))
-                };
+                let read = move |store: &Store| deadlines(store, &batch);
                 match node.inspect_store(read).await {
                     Ok(deadlines) => lock(&self.0).update(&deadlines, started),
                     Err(RequestError::Stopping) => return,
@@ -122,6 +120,7 @@ impl Holders {
     }
 
     /// Returns the leases to look up. If there are none, the sweeper must end.
+    #[inline(never)] // `benches/instructions.py` finds periodic work by name.
     fn begin_sweep(&mut self) -> Option<Vec<i64>> {
         if self.by_lease.is_empty() {
             *self = Self::default();
@@ -134,6 +133,7 @@ impl Holders {
     }
 
     /// Takes the deadlines from a read of the store, which may lack renewals since it `started`.
+    #[inline(never)] // `benches/instructions.py` finds periodic work by name.
     fn update(&mut self, deadlines: &[(i64, Option<u64>)], started: Instant) {
         for (id, deadline) in deadlines {
             if let Some(holder) = self.by_lease.get_mut(id)
@@ -144,6 +144,11 @@ impl Holders {
             }
         }
     }
+}
+
+#[inline(never)] // `benches/instructions.py` finds periodic work by name.
+fn deadlines(store: &Store, ids: &[i64]) -> Vec<(i64, Option<u64>)> {
+    Vec::from_iter(ids.iter().map(|&id| (id, deadline(store, id))))
 }
 
 /// The deadline of a lease, if it exists. Two results for one deadline can differ by a second.
