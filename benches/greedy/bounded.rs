@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use super::Result;
 use super::clients::{
-    Watches, check_latency, fill, grant_lease, key, nest, put, put_each, put_keys, range, tally,
-    txn, watch,
+    Watches, check_latency, check_write_latency, fill, grant_lease, key, nest, put, put_each,
+    put_keys, range, tally, txn, watch,
 };
 use super::rig::{Measured, Rig};
 
@@ -228,6 +228,7 @@ pub(crate) async fn shared_connection(rig: &Rig, size: usize) -> Result<Measured
         Ok::<_, tonic::Status>(())
     };
     let case = async {
+        let syncs_before = rig.syncs();
         let (mut slowest, mut events) = (Duration::ZERO, 0);
         let small_requests = async {
             loop {
@@ -242,10 +243,9 @@ pub(crate) async fn shared_connection(rig: &Rig, size: usize) -> Result<Measured
             lists = try_join_all((0..4).map(list_repeatedly)) => drop(lists?),
             failed = small_requests => return failed,
         }
-        Ok((
-            check_latency("the slowest put with its event", slowest)?,
-            (),
-        ))
+        let slowest_sync = rig.syncs().slowest_since(&syncs_before);
+        let outcome = check_write_latency("the slowest put with its event", slowest, slowest_sync)?;
+        Ok((outcome, ()))
     };
     rig.measure(case).await
 }

@@ -200,11 +200,19 @@ pub(crate) fn tally<'a, T: 'a>(results: impl IntoIterator<Item = &'a Result<T, S
     counts.collect::<Vec<_>>().join("; ")
 }
 
-/// Fails if a well-behaved request was slower than a put may be.
+/// Fails if a well-behaved request that needs no disk has stalled.
 pub(crate) fn check_latency(request: &str, took: Duration) -> Result<String> {
-    let outcome = format!("{request} took {took:.0?}");
-    if took >= Setup::DEFAULT.put_latency_max {
-        return Err(outcome.into());
+    check_write_latency(request, took, Duration::ZERO)
+}
+
+/// Fails if a well-behaved request has stalled, as [`Setup::put_latency_max`] defines that.
+pub(crate) fn check_write_latency(
+    request: &str,
+    took: Duration,
+    slowest_sync: Duration,
+) -> Result<String> {
+    if took >= Setup::DEFAULT.put_latency_max + slowest_sync {
+        return Err(format!("{request} stalled for {took:.0?}").into());
     }
-    Ok(outcome)
+    Ok(format!("{request} took {took:.0?}"))
 }

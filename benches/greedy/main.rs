@@ -19,6 +19,7 @@ mod ordinary;
 mod port;
 mod rig;
 mod scaling;
+mod syncs;
 mod users;
 mod watchers;
 
@@ -266,8 +267,8 @@ const GREEDY: &[Case] = &[
     case!("resumed-watches", 20_000, LINEAR, scaling::resumed_watches),
     // 500 or 5,000 Lock calls join one queue.
     case!("lock-queue", 5_000, LINEAR, scaling::lock_queue),
-    // 50 or 500 concurrent RoleAdd calls.
-    case!("role-changes", 500, LINEAR, scaling::role_changes),
+    // 500 concurrent RoleAdd calls. They write at most five log entries each.
+    case!("role-changes", 500, None, scaling::role_changes),
 ];
 
 #[rustfmt::skip]
@@ -309,8 +310,10 @@ pub(crate) async fn main() -> Result<ExitCode> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
-    println!("| Case | Size | Elections | Slowest put | Memory added | CPU | Outcome |");
-    println!("|---|---|---|---|---|---|---|");
+    println!(
+        "| Case | Size | Elections | Slowest put | Slowest sync | Memory added | CPU | Outcome |"
+    );
+    println!("|---|---|---|---|---|---|---|---|");
     let (mut misses, mut ratios) = (Vec::new(), Vec::new());
     for case in cases {
         let name = case.name;

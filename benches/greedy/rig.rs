@@ -21,6 +21,7 @@ use tokio::time::sleep;
 use super::certificates::Certificates;
 use super::clients::{add_role, put};
 use super::port::Port;
+use super::syncs::Syncs;
 use super::{Arguments, Result};
 
 const PASSWORD: &str = "secret";
@@ -46,6 +47,7 @@ pub(crate) struct Setup {
     pub(crate) has_mutual_tls: bool,
     pub(crate) has_audit_log: bool,
     pub(crate) flags: &'static [&'static str],
+    /// A put has *stalled* if it takes this much longer than the slowest WAL sync.
     pub(crate) put_latency_max: Duration,
     /// How long the bystander continues after a case, to see late effects such as an election.
     pub(crate) aftermath: Duration,
@@ -92,6 +94,8 @@ pub(crate) struct Measured {
     elections: f64,
     /// The bystander's puts.
     pub(crate) puts: Report,
+    /// The slowest WAL sync of any member while the bystander ran, rounded up.
+    slowest_sync: Duration,
     /// The largest growth of a member's resident memory.
     pub(crate) added_mib: u64,
     /// The CPU time of all members together.
@@ -254,6 +258,10 @@ impl Rig {
         self.leader().metric(APPLIED)
     }
 
+    pub(crate) fn syncs(&self) -> Syncs {
+        Syncs::count(self.running())
+    }
+
     /// Waits until [`Rig::follower`] lacks at most `entries` of the leader's log.
     pub(crate) fn await_catch_up(&self, entries: f64, timeout: Duration) -> io::Result<()> {
         let follower = &self.cluster.members[self.follower_index()];
@@ -294,9 +302,10 @@ impl Rig {
         &self,
         case: impl Future<Output = Result<(String, T)>>,
     ) -> Result<Measured> {
+        let syncs_before = self.syncs();
         let bystander = self.light_bystander(Api::V3);
         sleep(SETTLING).await;
-        self.measure_beside(bystander, case).await
+        self.measure_since(&syncs_before, bystander, case).await
     }
 
     /// Measures a heavy bystander alone, until its plan ends.
@@ -316,6 +325,16 @@ impl Rig {
     /// the streams that must stay open during the aftermath.
     pub(crate) async fn measure_beside<T>(
         &self,
+        bystander: Load,
+        case: impl Future<Output = Result<(String, T)>>,
+    ) -> Result<Measured> {
+        self.measure_since(&self.syncs(), bystander, case).await
+    }
+
+    /// `syncs_before` is from the start of `bystander`, because all of its puts are checked.
+    async fn measure_since<T>(
+        &self,
+        syncs_before: &Syncs,
         bystander: Load,
         case: impl Future<Output = Result<(String, T)>>,
     ) -> Result<Measured> {
@@ -342,6 +361,7 @@ impl Rig {
         Ok(Measured {
             elections: terms.into_iter().fold(0.0, f64::max) - term_before,
             puts,
+            slowest_sync: self.syncs().slowest_since(syncs_before),
             added_mib: sampler.join().map_err(|_| "the sampler panicked")?? >> 20,
             cpu,
             outcome,
@@ -353,6 +373,7 @@ impl Rig {
         let Measured {
             elections,
             puts,
+            slowest_sync,
             added_mib,
             cpu,
             outcome,
@@ -361,9 +382,11 @@ impl Rig {
         let (label, budget) = (&self.label, self.setup.budget_mib);
         let limit = budget.map(|it| format!(" of {it}")).unwrap_or_default();
         let memory = format!("{added_mib}{limit} MiB");
-        println!("| {label} | {elections} | {slowest:.0?} | {memory} | {cpu:.1?} | {outcome} |");
+        let times = format!("{slowest:.0?} | {slowest_sync:.0?}");
+        println!("| {label} | {elections} | {times} | {memory} | {cpu:.1?} | {outcome} |");
         self.require(*elections == 0.0, "there was an election");
-        self.require(slowest < self.setup.put_latency_max, "a put was too slow");
+        let delay = slowest.saturating_sub(*slowest_sync);
+        self.require(delay < self.setup.put_latency_max, "a put stalled");
         self.require(
             budget.is_none_or(|it| *added_mib <= it),
             "memory exceeded the budget",

@@ -1,5 +1,5 @@
-//! Cases whose cost must not grow faster than their size. Each runs at two sizes, and `main.rs`
-//! compares the members' CPU time.
+//! Cases whose cost must not grow faster than their size. All but the last run at two sizes,
+//! and `main.rs` compares the members' CPU time.
 
 use std::iter::repeat_n;
 use std::time::Duration;
@@ -127,15 +127,30 @@ pub(crate) async fn lock_queue(rig: &Rig, size: usize) -> Result<Measured> {
     rig.measure(case).await
 }
 
-/// `size` concurrent RoleAdd calls.
+/// `size` concurrent RoleAdd calls, which must not retry against each other.
+///
+/// Their cost is counted in log entries. The changes wait for one sync after another, so most of
+/// the CPU time is the bystander's, and grows with the disk's latency.
 pub(crate) async fn role_changes(rig: &Rig, size: usize) -> Result<Measured> {
+    /// The change itself, a put at each of three members that it may invalidate, and a margin.
+    const ENTRIES_PER_CHANGE_MAX: f64 = 5.0;
+
     let client = rig.connect();
     let names: Vec<_> = (0..size).map(|number| key("role", number)).collect();
+    // Each of the bystander's puts adds one entry and one revision.
+    let entries_without_puts = async || -> Result<f64> {
+        let header = client.range(range("c", "")).await?.header;
+        Ok(rig.applied()? - header.ok_or("no header")?.revision as f64)
+    };
     let case = async {
-        let before = rig.applied()?;
+        let before = entries_without_puts().await?;
         try_join_all(names.iter().map(|name| add_role(&client, name))).await?;
-        let entries = rig.applied()? - before;
-        Ok((format!("{entries} log entries, with those of the puts"), ()))
+        let entries = entries_without_puts().await? - before;
+        let outcome = format!("{entries} log entries");
+        if entries > ENTRIES_PER_CHANGE_MAX * size as f64 {
+            return Err(outcome.into());
+        }
+        Ok((outcome, ()))
     };
     rig.measure(case).await
 }
