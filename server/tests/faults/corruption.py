@@ -11,6 +11,7 @@ import re
 import shutil
 import signal
 import sys
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -40,9 +41,10 @@ FLAGS = [
     "--election-timeout=2000",
 ]
 KEYS, WRITES = 4, 44
-# The first pass of the scrub begins after a minute.
-SCRUB_TIMEOUT = 180
-# Most cases only wait for that.
+# In seconds: the earliest start of the scrub's first pass, the least time from the start of a pass
+# to that of the next, and how late a pass may end.
+FIRST_SCRUB, SCRUB_INTERVAL, SCRUB_TIMEOUT = 60, 600, 120
+# Most cases only wait for the first pass.
 JOBS = 12
 
 
@@ -162,12 +164,27 @@ def check_backup(member, backup, states):
         equal(read(restored), states[max(states)])
 
 
-def await_repair(member, must_notice):
+def scrubs_begun(member):
+    """The most passes that can have begun by now. The member counts only those that have ended."""
+    text = member.send("GET", "/metrics").ok().text
+    started = float(re.search(r"^process_start_time_seconds (\S+)", text, re.MULTILINE)[1])
+    # The start time is in whole seconds.
+    uptime = time.time() - started + 1
+    return 1 + int((uptime - FIRST_SCRUB) // SCRUB_INTERVAL)
+
+
+def await_repair(member, earlier_scrubs, must_notice):
+    """The passes that began before the fault may have read the file while it was intact."""
+
     def count():
         names = ["value_file_corruptions_total", "history_lost_slices_total"]
         return sum(metric(member, name) for name in names)
 
-    member.until("a scrub", lambda: count() or metric(member, "scrub_passes_total"), SCRUB_TIMEOUT)
+    def is_scrubbed():
+        return count() or metric(member, "scrub_passes_total") > earlier_scrubs
+
+    timeout = (SCRUB_INTERVAL if earlier_scrubs else FIRST_SCRUB) + SCRUB_TIMEOUT
+    member.until("a scrub that began after the fault", is_scrubbed, timeout)
     if must_notice:
         member.until("the corruption to be noticed", count)
     member.until("readiness", lambda: member.send("GET", "/readyz").ok())
@@ -189,6 +206,7 @@ def corrupt_files(server, kind, fault, when):
         intact = paths[0].read_bytes()
         for path in paths:
             fault(path, text)
+        earlier_scrubs = scrubs_begun(member) if when in ["running", "busy"] else None
         if when == "stopped":
             member.start()
             try:
@@ -207,7 +225,7 @@ def corrupt_files(server, kind, fault, when):
             restart(member)
         elif when == "running" and kind not in DISPOSABLE:
             # A new seal can supersede the corrupt ones before the scrub reaches them.
-            await_repair(member, must_notice=kind in KINDS and kind != "seals")
+            await_repair(member, earlier_scrubs, must_notice=kind in KINDS and kind != "seals")
             assert kind != "seals" or text.encode() in paths[0].read_bytes()
             assert kind not in INDEX or paths[0].read_bytes() == intact
         check(member, states)
@@ -229,7 +247,7 @@ def corrupt_files(server, kind, fault, when):
         check_backup(member, backups / "full", states)
 
         if when == "busy":
-            await_repair(member, must_notice=False)
+            await_repair(member, earlier_scrubs, must_notice=False)
         restart(member)
         check(member, states)
 
@@ -255,12 +273,13 @@ def lagging_follower(server):
         ctl(leader, "defrag")
         for path in leader.data_dir.glob(KINDS["table"][0]):
             flip(path, "")
+        earlier_scrubs = scrubs_begun(leader)
         other.stop()
         lagging.start()
         lagging.wait_ready()
         check(lagging, {revision: state})
         leader.expect("sending snapshot")
-        await_repair(leader, must_notice=True)
+        await_repair(leader, earlier_scrubs, must_notice=True)
     return "repaired"
 
 
