@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
 """Writes data directory fixtures with a released quorate binary.
 
-usage: generate.py PROGRAM RELEASE [--purge]
+usage: generate.py PROGRAM RELEASE [--purge | --lost-slice]
 
 Creates RELEASE-stopped.tar.gz (after SIGTERM) and RELEASE-killed.tar.gz (after SIGKILL) next to
 this script. Each holds `data/`, and `responses.json` with requests and that release's responses.
 server/tests/it/released_data.rs replays them against the current server. With --purge, the
-cluster starts with a purge, which activates cluster format 4. For an earlier format, set
+cluster starts with a purge, which activates cluster format 4. With --lost-slice, a value of the
+open history slice is corrupt, so the member closes that slice early. For an earlier format, set
 QUORATE_CLUSTER_FORMAT, and add the format to RELEASE.
 """
 
@@ -24,6 +25,9 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 from launcher import Server, b64, eventually, free_url
 
 Exchange = dict[str, Any]
+
+# Large enough for a value file.
+LOST_VALUE = "lost" * 1000
 
 
 def send(db: Server, request: str, body: str = "", user: str = "root", key: str = "") -> Exchange:
@@ -112,22 +116,41 @@ def observe(db: Server, first_index: int, last_index: int) -> Iterator[Exchange]
         yield must(db, f"GET /v2/keys/?wait=true&recursive=true&waitIndex={index}")
 
 
-def generate(program: str, archive: Path, stop: signal.Signals, purges: bool) -> None:
+def corrupt_lost_value(data: Path) -> None:
+    intact = LOST_VALUE.encode()
+    [path] = (it for it in data.glob("tables.*/values/*") if intact in it.read_bytes())
+    path.write_bytes(path.read_bytes().replace(intact, intact.upper()))
+
+
+def next_index(db: Server, key: str) -> int:
+    """Writes a hidden key, and returns the index of the write after it."""
+    written = must(db, f"PUT /v2/keys/_{key}?value={key}")
+    return int(written["response"]["node"]["modifiedIndex"]) + 1
+
+
+def generate(program: str, archive: Path, stop: signal.Signals, flags: list[str]) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         data, responses = Path(scratch, "data"), Path(scratch, "responses.json")
         # The first run ends in a checkpoint. If the second is killed, it is only in the log.
         with member(program, data, signal.SIGTERM) as db:
             first_index = 1
-            if purges:
-                purged = must(db, "PUT /v2/keys/_purged?value=purged")
-                first_index = purged["response"]["node"]["modifiedIndex"] + 1
+            if "--purge" in flags:
+                first_index = next_index(db, "purged")
                 must(db, "POST /admin/purge", '{"revision":"now"}')
             must(db, "PUT /v2/auth/users/root", '{"user":"root","password":"secret"}')
             must(db, "PUT /v2/auth/enable")
             revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
             must(db, "PUT /v2/auth/roles/guest", json.dumps(revoke))
             exchanges = populate(db, "first")
+            if "--lost-slice" in flags:
+                must(db, f"PUT /v2/keys/_lost?value={LOST_VALUE}")
+                must(db, "PUT /v2/keys/_lost?value=replaced")
+        if "--lost-slice" in flags:
+            corrupt_lost_value(data)
         with member(program, data, stop) as db:
+            if "--lost-slice" in flags:
+                db.until("the closed slice's marker", lambda: list(data.glob("history/*.lost")))
+                first_index = next_index(db, "closed")
             exchanges += populate(db, "second")
             last = must(db, "PUT /v2/keys/last?value=last")
             exchanges += observe(db, first_index, last["response"]["node"]["modifiedIndex"])
@@ -139,12 +162,12 @@ def generate(program: str, archive: Path, stop: signal.Signals, purges: bool) ->
 
 
 def main() -> None:
-    if len(sys.argv) < 3 or sys.argv[3:] not in ([], ["--purge"]):
+    if len(sys.argv) < 3 or sys.argv[3:] not in ([], ["--purge"], ["--lost-slice"]):
         sys.exit(__doc__)
     program, release, *flags = sys.argv[1:]
     for name, stop in [("stopped", signal.SIGTERM), ("killed", signal.SIGKILL)]:
         archive = Path(__file__).with_name(f"{release}-{name}.tar.gz")
-        generate(program, archive, stop, purges=bool(flags))
+        generate(program, archive, stop, flags)
 
 
 if __name__ == "__main__":

@@ -31,6 +31,8 @@ async fn opens_the_cleanly_stopped_and_killed_directories_of_every_release() {
         "b0e18c17",
         "31e47ec0",
         "5c324b6d",
+        "9cb0e16a",
+        "9cb0e16a-lost-slice",
     ];
     for release in releases {
         for ending in ["stopped", "killed"] {
