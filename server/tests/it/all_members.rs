@@ -163,17 +163,25 @@ async fn a_member_with_a_hung_disk_responds() {
 
 /// The gate `upgrade` selects tests by this name.
 mod upgrade {
+    use std::process::Command;
+
     use super::*;
 
     #[tokio::test]
     #[ignore = "needs QUORATE_OLD_BINARY"]
-    async fn an_older_member_is_unknown_and_stays_connected() {
+    async fn an_older_member_responds_or_is_unknown_and_stays_connected() {
         let mut cluster = Cluster::new(3, FLAGS);
         let old = env::var_os("QUORATE_OLD_BINARY").expect("QUORATE_OLD_BINARY is set");
+        let version = Command::new(&old).arg("--version").output();
+        let version = String::from_utf8(version.expect("it runs").stdout).expect("UTF-8");
+        let lacks_queries = ["quorate 0.1.", "quorate 0.2.", "quorate 0.3."]
+            .iter()
+            .any(|release| version.contains(release));
         cluster.set_program(2, Some(old.into()));
         cluster.run_all();
         write_via_member(&cluster, 0, "value").await;
-        let errors = json!([null, null, "it runs a release before 0.4.0"]);
+        let error = lacks_queries.then_some("it runs a release before 0.4.0");
+        let errors = json!([null, null, error]);
         collect(&cluster, 0, TOP, errors.clone()).await;
         let logged = cluster.log(0).len();
         for target in [TOP, HEALTH, TOP] {
