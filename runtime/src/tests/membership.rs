@@ -29,7 +29,6 @@ impl Host {
         };
         host.options.name = name.to_owned();
         host.options.core.heartbeat_interval = Duration::from_millis(50);
-        host.options.core.election_timeout = Duration::from_millis(500);
         host.change_port();
         host
     }

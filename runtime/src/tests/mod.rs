@@ -28,7 +28,7 @@ use quorate_storage::testing::{self, DiskSpace, Scratch};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Options for fast tests: 32 KiB segments, short timeouts and a checkpoint every 8 KiB.
+/// Options for fast tests: 32 KiB segments, short intervals and a checkpoint every 8 KiB.
 fn options(directory: &FilePath) -> Options {
     Options {
         reserve_bytes: 1 << 16,
@@ -39,7 +39,6 @@ fn options(directory: &FilePath) -> Options {
         },
         core: Config {
             heartbeat_interval: Duration::from_millis(5),
-            election_timeout: Duration::from_millis(10),
             seal_after: Duration::from_millis(5),
             checkpoint_bytes: 8 << 10,
             history_hot_bytes: 0,

@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::support::client::Client;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, FAST_ELECTIONS};
 use crate::support::v3::post;
 
 const TTL: Duration = Duration::from_secs(4);
@@ -73,7 +73,7 @@ fn keep_renewing(address: SocketAddr, id: u64) -> JoinHandle<()> {
 
 /// Starts a cluster with one abandoned lease and key, and a holder at each member.
 async fn start() -> (Cluster, usize) {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let leader = cluster.leader().await;
     for (id, address) in HELD.into_iter().zip(cluster.addresses()) {
         grant(&cluster, leader, id).await;
@@ -114,7 +114,7 @@ async fn holders_survive_a_lost_quorum_after_which_the_survivor_leads() {
 
 #[tokio::test]
 async fn a_ttl_that_is_only_in_the_log_survives_a_staggered_restart() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let first = cluster.leader().await;
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
     // Only `first` can win the next election, because `second` lacks these entries.
@@ -153,7 +153,7 @@ async fn holders_survive_a_pause_of_all_members() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_keeps_its_term_through_a_pause_waits_for_holders_to_return() {
-    let cluster = Cluster::start(1, &[]).await;
+    let cluster = Cluster::start(1, &[FAST_ELECTIONS]).await;
     grant(&cluster, 0, 1).await;
     cluster.pause(0).await;
     sleep(OUTAGE).await;
@@ -166,7 +166,7 @@ async fn a_leader_that_keeps_its_term_through_a_pause_waits_for_holders_to_retur
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_abandoned_lease_expires_although_no_leader_lasts_for_its_ttl() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     grant(&cluster, cluster.leader().await, ABANDONED).await;
     for elections in 0.. {
         let leader = cluster.leader().await;

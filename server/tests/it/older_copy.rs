@@ -2,7 +2,7 @@
 //! it has acknowledged. It must warn, and must not vote until its log is repaired, that is, until
 //! it has received those entries again.
 
-use crate::support::cluster::{Cluster, wait_for_value, write};
+use crate::support::cluster::{Cluster, FAST_ELECTIONS, wait_for_value, write};
 
 const WARNING: &str = "the data directory is an older copy";
 
@@ -42,7 +42,7 @@ async fn assert_warns_and_is_repaired(cluster: &mut Cluster, member: usize) {
 
 #[tokio::test]
 async fn a_follower_warns_and_is_repaired() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let member = (cluster.leader().await + 1) % 3;
     copy(&mut cluster, member).await;
     restore(&mut cluster, member).await;
@@ -51,7 +51,7 @@ async fn a_follower_warns_and_is_repaired() {
 
 #[tokio::test]
 async fn a_former_leader_warns_and_is_repaired() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     copy(&mut cluster, 0).await;
     while cluster.leader().await != 0 {
         let other = cluster.leader().await;
@@ -65,7 +65,7 @@ async fn a_former_leader_warns_and_is_repaired() {
 
 #[tokio::test]
 async fn the_member_does_not_vote_until_it_is_repaired() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let member = (cluster.leader().await + 1) % 3;
     copy(&mut cluster, member).await;
     restore(&mut cluster, member).await;

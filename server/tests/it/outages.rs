@@ -7,7 +7,7 @@ use quorate::calendar::unix_nanos;
 use quorate_util::dates::parse_time;
 
 use crate::support::blocking::ask;
-use crate::support::cluster::{Cluster, write_via_member};
+use crate::support::cluster::{Cluster, FAST_ELECTIONS, write_via_member};
 use crate::support::workload::{Kind, PAUSE, Workload};
 
 /// How long a member waits for a quorum before it fails a request.
@@ -35,7 +35,7 @@ fn assert_refuses(address: SocketAddr, method: &str, form: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let leader = cluster.leader().await;
     cluster.create(leader, "/v2/keys/k", "value=1").await;
     cluster.wait_for_agreement().await;
@@ -83,7 +83,7 @@ async fn a_minority_refuses_quorum_requests_and_reports_the_age_of_local_reads()
 
 #[tokio::test]
 async fn a_watch_that_outlasts_an_outage_dates_new_expirations_correctly() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let leader = cluster.leader().await;
     let (watched, other) = ((leader + 1) % 3, (leader + 2) % 3);
     // Cluster time, the replicated clock for TTLs, stops in an outage only while a TTL exists.
@@ -108,7 +108,7 @@ async fn a_watch_that_outlasts_an_outage_dates_new_expirations_correctly() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_leader_serves_no_stale_read() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let old = cluster.leader().await;
     let addresses = cluster.addresses();
     cluster.create(old, "/v2/keys/k", "value=1").await;

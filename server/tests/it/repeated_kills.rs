@@ -8,11 +8,11 @@ use futures_util::future::join_all;
 use quorate_core::rng::Rng;
 
 use crate::support::checker::{check_history, check_state};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, FAST_ELECTIONS};
 use crate::support::wait::unless_unavailable;
 use crate::support::workload::{DIRECTORY, Kind, PAUSE, Workload};
 
-/// The cluster's `--election-timeout`, from which the longest allowed pause is derived.
+/// That of [`FAST_ELECTIONS`], from which the longest allowed pause is derived.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
 
 const KILL_INTERVAL: Duration = Duration::from_secs(2);
@@ -30,8 +30,7 @@ async fn acknowledged_writes_survive_sigkill() {
         Some(duration) => (duration, KILL_INTERVAL),
         None => (Duration::from_secs(4), Duration::from_millis(700)),
     };
-    let flags = ["--heartbeat-interval=10", "--election-timeout=50"];
-    let mut cluster = Cluster::start(1, &flags).await;
+    let mut cluster = Cluster::start(1, &[]).await;
     let writer = (Kind::Overwrite(97), cluster.addresses());
     let load = Workload::start(Duration::ZERO, vec![writer; 8]);
     let (end, mut kills) = (Instant::now() + duration, 0);
@@ -63,7 +62,7 @@ async fn acknowledged_writes_survive_sigkill() {
 #[ignore = "a soak; the `stress` gate runs it"]
 async fn repeated_kills_neither_lose_nor_duplicate_writes() {
     let duration = seconds_from("QUORATE_STORM_SECONDS").unwrap_or(Duration::from_secs(13));
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let kinds = [
         Kind::Put,
         Kind::Put,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::support::cluster::{Cluster, write_via_member};
+use crate::support::cluster::{Cluster, FAST_ELECTIONS, write_via_member};
 use crate::support::v3::{
     Watches, connect, get, post, put, put_request, range_request, watch_request,
 };
@@ -26,7 +26,7 @@ async fn pause_peers(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let address = cluster.addresses()[0];
     let client = connect(address);
     put(&client, "k", "1").await;
@@ -73,7 +73,7 @@ async fn with_unresponsive_peers_a_member_ends_its_watches_and_rejects_requests(
 /// A client is unknown if its headers do not show that it would fail over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_clients_wait_until_the_member_serves_again() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let address = cluster.addresses()[0];
     let grpc = connect(address).with_metadata("x-quorate-failover", "");
     let grpc = grpc.expect("valid metadata");
@@ -107,7 +107,7 @@ async fn unknown_clients_wait_until_the_member_serves_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn python_etcd_is_sent_away_by_a_broken_connection() {
-    let cluster = Cluster::start(3, &[]).await;
+    let cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     pause_peers(&cluster).await;
     cluster.wait_for_log(0, "stepping aside").await;
     let agent = [("User-Agent", "python-urllib3/2.5.0")];
@@ -125,7 +125,7 @@ async fn python_etcd_is_sent_away_by_a_broken_connection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_killed_peers_a_member_keeps_its_watches_and_lets_requests_wait() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let client = connect(cluster.addresses()[0]);
     let mut watch = Watches::open(&client, watch_request("/k", "", 0)).await;
     for peer in [1, 2] {

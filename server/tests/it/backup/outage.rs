@@ -13,7 +13,7 @@ use super::etcd_v3::records_of;
 use super::format::{encode, sample};
 use super::restore::restore_member;
 use super::{Ctl, keys, on, put, value};
-use crate::support::cluster::{Cluster, TIMEOUT};
+use crate::support::cluster::{Cluster, FAST_ELECTIONS, TIMEOUT};
 use crate::support::files::files;
 use crate::support::process::Process;
 use crate::support::v3::{self, Watches, connect, watch_request};
@@ -59,7 +59,7 @@ async fn lose_majority(cluster: &mut Cluster) {
 #[tokio::test]
 async fn a_member_without_a_quorum_serves_its_whole_log_to_root_only() {
     let ctl = Ctl::new();
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let address = cluster.addresses()[0];
     let line = |rest: &str| format!("--endpoints={address} {rest}");
     v3::put(&connect(address), "key", "acknowledged").await;
@@ -156,7 +156,7 @@ fn a_checkpoint_is_saved_without_its_log() {
 
 #[tokio::test]
 async fn watches_that_saw_lost_writes_are_notified_after_a_forced_recovery() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let addresses = cluster.addresses();
     let (survivor, other) = (connect(addresses[0]), connect(addresses[1]));
     v3::put(&survivor, "/deleted", "1").await;
@@ -210,7 +210,7 @@ fn force_new_cluster_raises_the_index_of_a_single_member_too() {
 async fn a_restored_member_can_be_forced_to_start_alone() {
     let ctl = Ctl::new();
     fs::write(ctl.path("backup"), encode(sample()[..4].to_vec())).unwrap();
-    let mut cluster = Cluster::new(3, &[]);
+    let mut cluster = Cluster::new(3, &[FAST_ELECTIONS]);
     let listed = cluster.initial_cluster_flag();
     // The members are listed once by the server's flags, and once by the restore.
     for (member, flags) in [

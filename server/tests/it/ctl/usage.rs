@@ -375,7 +375,7 @@ async fn top_counts_each_member_once_through_one_url() {
 
 #[tokio::test]
 async fn top_counts_a_lease_for_its_last_client_until_it_ends() {
-    let cluster = Cluster::start(3, &["--election-timeout=1000"]).await;
+    let cluster = Cluster::start(3, &[]).await;
     let (ctl, addresses) = (Ctl::new(&cluster.addresses()), cluster.addresses());
     let send = async |member: usize, library, method, id: i64, ttl: i64| {
         let (path, agent) = (format!("lease/{method}"), [("User-Agent", library)]);

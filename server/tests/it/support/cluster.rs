@@ -19,9 +19,12 @@ use crate::support::programs::{server_directory, server_program};
 pub(crate) use crate::support::wait::TIMEOUT;
 use crate::support::wait::unless_unavailable;
 
-const FLAGS: [&str; 4] = [
+/// For a test of elections, or of the time without a leader. Other tests keep the default timeout,
+/// because a busy machine can delay a heartbeat for this long.
+pub(crate) const FAST_ELECTIONS: &str = "--election-timeout=300";
+
+const FLAGS: [&str; 3] = [
     "--heartbeat-interval=50",
-    "--election-timeout=300",
     "--wal-segment-bytes=4MiB",
     "--disk-reserve-bytes=0",
 ];

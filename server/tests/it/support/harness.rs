@@ -32,7 +32,6 @@ impl Scratch {
 pub(crate) const SMALL: &[&str] = &[
     "--listen-client-urls=http://127.0.0.1:0",
     "--heartbeat-interval=10",
-    "--election-timeout=50",
     "--wal-segment-bytes=4MiB",
     "--disk-reserve-bytes=0",
 ];

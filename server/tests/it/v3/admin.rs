@@ -118,7 +118,7 @@ async fn a_learner_joins_without_v2_is_promoted_and_takes_over() {
 
 #[tokio::test]
 async fn login_and_status_work_without_a_quorum() {
-    let mut cluster = Cluster::start(2, &["--election-timeout=1000"]).await;
+    let mut cluster = Cluster::start(2, &[]).await;
     let root = Session::anonymous(cluster.addresses()[0])
         .enable_auth()
         .await;

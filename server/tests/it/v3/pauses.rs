@@ -35,7 +35,7 @@ async fn thousands_of_canceled_calls_keep_the_watches_of_their_connection() {
 #[tokio::test]
 #[ignore = "a flood; the `stress` gate runs it"]
 async fn keepalives_that_queue_during_an_outage_keep_their_connection() {
-    let mut cluster = Cluster::start(2, &["--election-timeout=1000"]).await;
+    let mut cluster = Cluster::start(2, &[]).await;
     put(&connect(cluster.addresses()[0]), "b", "").await;
     let mut connection = Connection::open(cluster.addresses()[0]).await;
     cluster.kill(1);
