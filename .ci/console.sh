@@ -19,15 +19,16 @@ gate_console() {
     need chromium chromium
     need python3 python3
     need_node_modules
+    need_server
     isolate
     QUORATE_BINARY=${quorate:?} timeout 600 npm test --silent
 }
 
-# Not a default gate.
 gate_console_large() {
     need chromium chromium
     need python3 python3
     need_node_modules
+    need_server
     isolate
     QUORATE_BINARY=${quorate:?} timeout 900 node --test --test-reporter=spec \
         server/tests/console/large/large.test.mjs
@@ -39,6 +40,7 @@ gate_cross_site() {
     need openssl openssl
     need python3 python3
     need_node_modules
+    need_server
     isolate
     QUORATE_BINARY=${quorate:?} timeout 600 node --test --test-reporter=spec \
         server/tests/console/cross-site/browser.test.mjs
@@ -46,6 +48,7 @@ gate_cross_site() {
 
 gate_http3() {
     need_python 'aioquic>=1.2,<2'
+    need_server
     isolate
     timeout 300 python3 server/tests/interop/aioquic/http3.py "${quorate:?}"
 }

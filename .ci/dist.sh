@@ -37,11 +37,12 @@ test_artifacts() {
 gate_dist() {
     local PATH=$PATH
     need_dist_tools
+    need_server
     server/dist/build --binaries "$(dirname "${quorate:?}")" --output "${scratch:?}/dist"
     test_artifacts "$scratch/dist" packages kubeadm 'chart --short' 'chart_upgrade --short'
 }
 
-# Not run by default: all cases, on the optimized artifacts. It leaves them in target/dist.
+# All cases, on the optimized artifacts. It leaves them in target/dist.
 gate_dist_full() {
     local PATH=$PATH
     need_dist_tools

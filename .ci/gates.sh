@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# One function per gate. Gates that start a server use the binary that `build` makes.
+# One function per gate. Each installs its tools, and builds the programs that it runs.
 
 conformance=server/tests/interop/etcd/conformance
 
@@ -16,7 +16,7 @@ gate_mutants_apply() {
     done
 }
 
-# Not a default gate: it builds the simulator again, and sweeps once for each mutant.
+# Builds the simulator again, and sweeps once for each mutant.
 gate_mutants() {
     sim/mutants/run
 }
@@ -28,7 +28,10 @@ gate_lint_scripts() {
     shellcheck --external-sources --check-sourced .ci/run
     local file mypy=(env MYPYPATH=server/tests mypy --strict --cache-dir "$scratch/mypy")
     "${mypy[@]}" --package launcher
-    git diff --name-only --diff-filter=A db3e498 -- ':!fuzz/corpus' | while read -r file; do
+    {
+        git diff --name-only --diff-filter=A db3e498 -- ':!fuzz/corpus'
+        git ls-files --others --exclude-standard -- ':!fuzz/corpus'
+    } | while read -r file; do
         case "$file:$(head -c 24 "$file" | tr -cd '[:print:]')" in
         *.py:* | *:#!*python*)
             ruff check --quiet --no-cache "$file"
@@ -97,7 +100,9 @@ gate_dependencies() {
     excludes quorate 'age|age-core|object_store|zstd|quorate-load|clap_complete|crossterm|indicatif|rpassword'
     program_with quorate-client server/client
     excludes quorate-client 'quorate|quorate-runtime|fjall'
-    cargo check --manifest-path "$scratch/quorate/Cargo.toml" --target-dir target
+    # As outside this repository, the library embeds the runbooks.
+    EMBED_QUORATE_RUNBOOKS_IN=library \
+        cargo check --manifest-path "$scratch/quorate/Cargo.toml" --target-dir target
 }
 
 # Selects the tests that a plain `cargo test` leaves out.
@@ -110,8 +115,8 @@ test_units() {
             ([$all[.dependencies[].index] | [.pkg_id, .features]] | sort)]'
 }
 
-# The two commands of the gate `tests` must add up to `cargo test --workspace`, with equal features
-# and profiles. Otherwise a crate would be compiled twice, or a test would not run.
+# The gates `tests` and `workspace_tests` must add up to `cargo test --workspace`, with equal
+# features and profiles. Otherwise a crate would be compiled twice, or a test would not run.
 gate_test_tiers() {
     need jq jq
     (test_units && test_units "${other_tests[@]}") | sort -u >"$scratch/tiers"
@@ -119,43 +124,49 @@ gate_test_tiers() {
         fail "the tiers differ from the workspace; see server/testing/harness/Cargo.toml"
 }
 
-# Builds everything that `cargo test --workspace` runs, and links the programs for `ignored_tests`.
-gate_build() {
-    need jq jq
-    local source program
-    cargo test --locked --workspace --no-run --message-format json-render-diagnostics \
-        >"$scratch/artifacts"
-    jq -r 'select(.target.kind == ["test"]) | "\(.target.src_path)\t\(.executable)"' \
-        "$scratch/artifacts" | while IFS=$'\t' read -r source program; do
-        case $source in
-        */server/tests/it/main.rs) ln -sf "$program" target/debug/test-server-it ;;
-        */sim/tests/runs/main.rs) ln -sf "$program" target/debug/test-sim-runs ;;
-        esac
-    done
+# The README's first test command, with the gate below. They are not isolated, so that
+# `.ci/run quick` needs no root.
+gate_tests() {
+    local skipped
+    # Compiling everything at once keeps the cores busier than starting with the next command.
+    cargo test --locked --no-run
+    cargo test --locked --test runs -- --list >"$scratch/runs"
+    mapfile -t skipped < <(sed -n 's/^\(.*\): test$/--skip=\1/p' "$scratch/runs")
+    cargo test --locked --no-fail-fast -- --exact "${skipped[@]}"
 }
 
-gate_tests() {
+# Two thirds of the time of `cargo test`, which an edit of the server need not repeat.
+gate_simulator_tests() {
+    cargo test --locked --test runs
+}
+
+# What the README's second command, `cargo test --workspace`, adds to that.
+gate_workspace_tests() {
     cargo fetch --locked
     isolate
-    local status=0
-    cargo test --locked --no-fail-fast || status=1
     cargo test --locked --no-fail-fast "${other_tests[@]}"
-    return "$status"
+}
+
+# Tests .ci/run itself.
+gate_runner() {
+    python3 .ci/tests/runner.py
 }
 
 # The floods and soaks: every ignored test of the server that no other gate runs.
 stress_tests=(--skip upgrade:: --skip ctl::doctor --skip ctl::health --skip restores_from_s3)
 
 gate_stress() {
+    need_tests
     isolate
     ignored_tests server it "${stress_tests[@]}"
 }
 
-# Not run by default: the rest of the table of health states, and 20 forced recoveries.
+# The rest of the table of health states, and 20 forced recoveries.
 gate_health() {
     need etcd etcd-server
     need etcdctl etcd-client
     need curl curl
+    need_tests
     isolate
     ignored_tests server it ctl::health
 }
@@ -166,30 +177,44 @@ gate_rustdoc() {
 
 # Property X2: debug and optimized builds produce the same traces.
 gate_determinism() {
-    cargo build --release --locked -p quorate-sim
-    QUORATE_OPTIMIZED_SIM=$PWD/target/release/quorate-sim \
+    need_tests
+    need_optimized_simulator
+    QUORATE_OPTIMIZED_SIM=$simulator \
         ignored_tests sim runs --exact seeds::an_optimised_build_runs_alike
 }
 
-# sweep_from FIRST: runs $QUORATE_SEEDS seeds, from $QUORATE_SEED_BASE or else from FIRST.
-sweep_from() {
-    local seeds=${QUORATE_SEEDS:-1000} first=${QUORATE_SEED_BASE:-$1}
+# sweep SEEDS FIRST: QUORATE_SEEDS and QUORATE_SEED_BASE override the arguments.
+sweep() {
+    local seeds=${QUORATE_SEEDS:-$1} first=${QUORATE_SEED_BASE:-$2}
     echo "$seeds seeds from $first"
-    cargo run --release --locked -p quorate-sim -- sweep --seeds "$seeds" --from "$first"
+    "$simulator" sweep --seeds "$seeds" --from "$first"
 }
 
-# The seeds are always the same. The gate `tests` runs the saved regressions.
+# The seeds are always the same. The gate `workspace_tests` runs the saved regressions.
 gate_sweep() {
-    sweep_from 1
+    need_fault_injectors
+    sweep 100 1
+}
+
+# A sweep of this length also fails unless it injects every fault and reaches the coverage marks.
+gate_sweep_full() {
+    need_optimized_simulator
+    sweep 1000 1
+}
+
+# Fixed seeds of each profile, most of them run twice to compare their traces.
+gate_profiles() {
+    need_tests
     ignored_tests sim runs --skip an_optimised_build_runs_alike
 }
 
-# Not a default gate: it can find an old bug, which must not hold up an unrelated change.
+# It can find an old bug, so it must not hold up the landing of an unrelated change.
 gate_fresh_seeds() {
-    sweep_from "$((SRANDOM << 16))"
+    need_optimized_simulator
+    sweep 1000 "$((SRANDOM << 16))"
 }
 
-# Not a default gate: it builds the simulator again, and reports the code that a sweep reaches.
+# Builds the simulator again, and reports the code that a sweep reaches.
 gate_coverage() {
     local seeds=${QUORATE_SEEDS:-2000} from=${QUORATE_SEED_BASE:-1} llvm cpu cpus status=0
     local sim=target/coverage/release/quorate-sim sources=(core/src runtime/storage/src)
@@ -212,11 +237,10 @@ gate_coverage() {
     ((status == 0)) || fail "a sweep failed"
 }
 
-# Not a default gate: it takes several minutes. Two searches run at once, the longest first.
+# Two searches run at once, the longest first.
 gate_exhaust() {
-    cargo build --release --locked -p quorate-sim
-    xargs -P 2 -L 1 cargo run --quiet --release --locked -p quorate-sim -- \
-        exhaust --crashes 0 --slow 0 <<'SEARCHES'
+    need_optimized_simulator
+    xargs -P 2 -L 1 "$simulator" exhaust --crashes 0 --slow 0 <<'SEARCHES'
 --elections 1 --lapses 1 --operations wr --pipeline
 --elections 0 --lapses 0 --operations ww --pipeline
 --elections 0 --lapses 0 --operations wrr --pipeline
@@ -231,20 +255,42 @@ gate_exhaust() {
 SEARCHES
 }
 
-# Not a default gate: it needs a release build of the server.
 gate_instructions() {
     need valgrind valgrind
-    cargo build --release --locked -p quorate --bin quorate
+    need_optimized quorate
     isolate
-    benches/instructions.py target/release/quorate --check
+    as_root benches/instructions.py "$optimized/quorate" --check
 }
 
-# Not a default gate: it needs a release build of the server, and an idle machine.
+# Without `--package`, the tests' features would make cargo compile the server's library again.
+greedy=(cargo bench --locked --package quorate-benches --bench greedy)
+
+# greedy_with_delay SYSTEM-CALL: runs a harmless case, in which one such call takes 0.4 s.
+greedy_with_delay() {
+    cat >"$scratch/delayed" <<END
+#!/bin/sh
+exec strace -Df --seccomp-bpf -o /dev/null -e trace=$1 -e inject=$1:delay_enter=400ms:when=150 \\
+    '$optimized/quorate' "\$@"
+END
+    chmod +x "$scratch/delayed"
+    "${greedy[@]}" -- --program "$scratch/delayed" --only idle-metrics --size 1 |
+        tee "$scratch/delayed.log"
+}
+
 gate_greedy() {
-    # Without `-p`, the tests' features would make cargo compile the server twice.
-    cargo bench --locked -p quorate-benches --bench greedy --no-run
+    need openssl openssl
+    need strace strace
+    need_optimized quorate
+    "${greedy[@]}" --no-run
     isolate
-    cargo bench --locked -p quorate-benches --bench greedy
+    echo "A slow sync must pass:"
+    greedy_with_delay fdatasync
+    grep -qE '\| (512ms|1s) \|' "$scratch/delayed.log" || fail "no sync was delayed"
+    echo "A stall of the serving thread must fail:"
+    if greedy_with_delay sendto || ! grep -q '^FAILED: .* stalled' "$scratch/delayed.log"; then
+        fail "the stall was not detected"
+    fi
+    "${greedy[@]}" -- --program "$optimized/quorate" ${QUORATE_CASES:+--only "$QUORATE_CASES"}
 }
 
 run_cases() {
@@ -253,6 +299,7 @@ run_cases() {
 
 gate_conformance() {
     need_python 'prometheus_client>=0.20,<1'
+    need_server
     isolate
     local result
 
@@ -284,7 +331,7 @@ need_mkfs() {
 
 # process_faults ARGUMENT...: runs as root, which power loss needs.
 process_faults() {
-    as_root target/debug/process-faults --server "$quorate" "$@"
+    as_root "$fault_injector" --server "$quorate" "$@"
 }
 
 # detects DEFECT PROPERTIES: the self-test must fail with a property that matches the pattern.
@@ -300,8 +347,18 @@ detects() {
 
 gate_process_faults() {
     need_mkfs
+    need_fault_injectors
+    need_server
     isolate
     process_faults --seconds 50
+}
+
+# Distant members, and the proof that the checkers find defects.
+gate_process_faults_full() {
+    need_mkfs
+    need_fault_injectors
+    need_server
+    isolate
     process_faults --seconds 35 --delay-ms 2
     detects stale-v2-read 'L1|L2'
     detects stale-v3-read L3
@@ -311,33 +368,37 @@ gate_process_faults() {
 
 file_faults() {
     need etcd etcd-server
+    need_server
     isolate
     timeout -k 60 7200 server/tests/faults/files/run "$quorate" "$@"
 }
 
-# Not run by default. The sample changes with the code that it tests.
+# The sample changes with the code that it tests.
 gate_file_faults() {
     local tree
-    tree=$(git rev-parse HEAD:runtime | cksum)
+    scan_tree
+    tree=$(list_files runtime | cksum)
     file_faults --sample 3 --seed "${tree%% *}"
 }
 
-# Not run by default: every point.
+# Every point.
 gate_file_faults_full() {
     file_faults
 }
 
 gate_corruption() {
+    need_server
     isolate
     local deleted='^(table|active segment|identity): delete, (running|stopping)'
-    timeout 600 server/tests/faults/corruption.py "$quorate" \
+    timeout 1200 server/tests/faults/corruption.py "$quorate" \
         "$deleted|value: flip, (stopped|purged)|emptied|lagging"
 }
 
-# Not run by default: a running member finds a flipped bit only after a minute.
+# Slow, because a running member finds a flipped bit only after a minute.
 gate_corruption_full() {
+    need_server
     isolate
-    timeout 1200 server/tests/faults/corruption.py "$quorate"
+    timeout 2400 server/tests/faults/corruption.py "$quorate"
 }
 
 gate_networks() {
@@ -345,33 +406,38 @@ gate_networks() {
     need nft nftables
     need curl curl
     need openssl openssl
+    need_server
     isolate
     server/tests/faults/networks.py "$quorate"
     server/tests/interop/openssl/server_names.py "$quorate"
 }
 
 gate_small_disks() {
+    need_tests
     isolate
     timeout 600 server/tests/faults/small_disk.py "$quorate" 64 1
     timeout 600 server/tests/faults/small_disk.py "$quorate" 64 3
     ignored_tests server it ctl::doctor
 }
 
-# Not a default gate, because it needs a kernel with btrfs.
+# Needs a kernel with btrfs.
 gate_btrfs() {
     PATH=$PATH:/usr/sbin need mkfs.btrfs btrfs-progs
+    need_server
     as_root timeout 600 unshare --mount server/tests/faults/btrfs.py "$quorate"
 }
 
 gate_etcdctl() {
     need etcd etcd-server
     need etcdctl etcd-client
+    need_server
     isolate
     server/tests/interop/etcdctl/compare_v2.py "$quorate"
 }
 
 gate_etcd_import() {
     need etcd etcd-server
+    need_server
     isolate
     server/tests/interop/etcd/import_v2.py "$(dirname "$quorate")" --seeds 1
 }
@@ -379,6 +445,7 @@ gate_etcd_import() {
 # Not isolated, since the script downloads the clients. No other gate opens a port beside it.
 gate_published_clients() {
     need npm npm
+    need_server
     start_cluster 1
     server/tests/clients/run "$url"
     stop_cluster
@@ -387,6 +454,7 @@ gate_published_clients() {
 gate_discovery() {
     need etcd etcd-server
     PATH=$PATH:/usr/sbin need dnsmasq dnsmasq-base
+    need_server
     isolate
     as_root timeout 600 server/tests/domains/run "$quorate"
 }
@@ -394,6 +462,7 @@ gate_discovery() {
 gate_manual_examples() {
     need curl curl
     need openssl openssl
+    need_server
     isolate
     server/tests/tour/metrics_page.py "$quorate"
     server/tests/tour/run "$quorate" >"$scratch/tour" 2>&1 || fail "$(cat "$scratch/tour")"
@@ -405,15 +474,19 @@ gate_manual_examples() {
 
 gate_browser() {
     need chromium chromium
+    need_server
     isolate
     timeout 600 server/tests/eventsource/run "$quorate"
 }
 
-# Not run by default: installs from packages and from git, and tries both copies.
+# Installs from packages and from git, and tries both copies.
 gate_install() {
     local install=(cargo install --debug --target-dir "$PWD/target") crate quorate
     install+=("${dev_profile[@]:?}" --config profile.dev.package.quorate-core.opt-level=0)
     local packages=(quorate-core quorate-runtime "${inner_crates[@]:?}" quorate) patches=()
+    # The installations overwrite the programs in target/debug.
+    rm -f "${run_directory:?}"/*.built
+    need curl curl
     cargo package --no-verify "${packages[@]/#/--package=}" --package=quorate-testing
     for crate in "${packages[@]}"; do
         mkdir "$scratch/$crate"
@@ -427,6 +500,7 @@ gate_install() {
     for quorate in "$scratch"/from-{package,git}/bin/quorate; do
         start_cluster 1
         curl -fsS -X PUT "$url/v2/keys/installed" -d value=yes
+        curl -fsS "$url/ui/manual/incidents.md" | cmp - docs/incidents.md
         "${quorate}ctl" --endpoints "$url" get /installed | grep -x yes
         stop_cluster
     done

@@ -1,17 +1,9 @@
 # shellcheck shell=bash
 # Helpers for the gates: installing tools, and starting clusters on loopback.
 
-# The `build` gate builds this binary, with assertions on.
-quorate=${QUORATE_BINARY:-target/debug/quorate}
 scratch=$(mktemp -d)
-workers=()
-
-# With this workspace's profile, the build of another tree can reuse the compiled dependencies.
-dev_profile=(--config profile.dev.debug=false --config 'profile.dev.lto="off"')
-dev_profile+=(--config "profile.dev.codegen-units=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-16}")
 
 cleanup() {
-    ((${#workers[@]} == 0)) || kill -- "${workers[@]/#/-}" 2>/dev/null || true
     [ -z "${launcher_PID:-}" ] || close_launcher || true
     rm -rf "$scratch"
 }
@@ -41,7 +33,7 @@ need() (
 ) 9>"$tools/apt.lock"
 
 # Starts the current gate again in a network namespace that has only loopback, so that gates cannot
-# take each other's ports. A gate calls this once it has installed its tools.
+# take each other's ports. A gate calls this once it has its tools and programs.
 isolate() {
     [ -z "${QUORATE_CI_ISOLATED:-}" ] || return 0
     need ip iproute2
@@ -49,17 +41,8 @@ isolate() {
     local enter=(unshare --net sh -ec 'PATH=/usr/sbin:/sbin:$PATH ip link set lo up; exec "$@"' sh)
     ((EUID == 0)) || enter=(sudo --preserve-env "${enter[@]}"
         setpriv --reuid "$EUID" --regid "$(id -g)" --init-groups env "HOME=$HOME" "PATH=$PATH")
-    QUORATE_CI_ISOLATED=1 "${enter[@]}" bash .ci/run --gate "${gate:?}"
+    QUORATE_CI_ISOLATED=1 "${enter[@]}" bash .ci/run --gate "${gate:?}" "${run_directory:?}"
     exit
-}
-
-# ignored_tests PACKAGE-DIRECTORY TEST ARGUMENT...: runs ignored tests of a test program that the
-# `build` gate has built. Cargo would first wait for the compilations of other gates.
-ignored_tests() {
-    local program=$PWD/target/debug/test-$1-$2
-    [ -e "$program" ] || fail "$program is missing; run the gate build first"
-    (cd "$1" && QUORATE_BINARY=$quorate "$program" --ignored "${@:3}") | tee "$scratch/ignored"
-    grep -qE ' [1-9][0-9]* passed;' "$scratch/ignored" || fail "no test matches ${*:3}"
 }
 
 # cached NAME INSTALLER ARGUMENT...: runs `INSTALLER DIRECTORY ARGUMENT...` unless it has succeeded
@@ -108,7 +91,7 @@ close_launcher() {
 
 # start_cluster SIZE: starts a new cluster and sets $url to a follower, or to the only member.
 start_cluster() {
-    coproc launcher { exec python3 server/tests/launcher "$quorate"; }
+    coproc launcher { exec python3 server/tests/launcher "${quorate:?}"; }
     launch cluster "$1" --history-events=1000
     launch follower
     url=$reply

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Gates that follow the manual in a QEMU VM. None runs by default.
+# Gates that follow the manual in a QEMU VM.
 
 # from_mmdebstrap DIRECTORY SUITE OPTION...: its mounts must not outlive an interrupted run.
 from_mmdebstrap() {
@@ -30,24 +30,29 @@ END
     chmod +x "$1/qemu-system-x86_64"
 }
 
-# released_artifacts DIRECTORY COMMIT: compiles that release, unless QUORATE_OLD_BINARIES has it.
+# released_artifacts DIRECTORY COMMIT: packs the programs that the upgrade from that release is
+# tested with, or else those in QUORATE_OLD_BINARIES.
 released_artifacts() {
-    local source=${scratch:?}/released binaries=${QUORATE_OLD_BINARIES:-}
+    local source=${scratch:?}/released old_programs=${QUORATE_OLD_BINARIES:-}
+    [ -n "$old_programs" ] || need_release "$2"
     git clone --quiet --shared --no-checkout . "$source"
     git -C "$source" checkout --quiet "$2"
-    "$source/server/dist/build" ${binaries:+--binaries "$binaries"} --output "$1"
+    "$source/server/dist/build" --binaries "$old_programs" --output "$1"
 }
 
 # in_guest TEST SUITE PACKAGES ARGUMENT...: QUORATE_ARTIFACTS names an output of server/dist/build,
 # and QUORATE_CASES is a pattern for the cases to run.
 in_guest() {
-    local artifacts=${QUORATE_ARTIFACTS:-target/dist} guest
+    local artifacts=${QUORATE_ARTIFACTS:-$scratch/dist} guest
     guest=guest-$2-$(cksum <<<"$3 $(declare -f guest_tree)" | cut -d ' ' -f 1)
     need ssh openssh-client
     need_mkfs
     cached qemu-10 qemu_tree
     cached "$guest" guest_tree "$2" "$3"
-    [ -n "${QUORATE_ARTIFACTS:-}" ] || server/dist/build
+    if [ -z "${QUORATE_ARTIFACTS:-}" ]; then
+        need_optimized quorate quoratectl
+        server/dist/build --binaries "${optimized:?}" --output "$artifacts"
+    fi
     as_root env PATH="${tools:?}/qemu-10:$PATH:/usr/sbin" timeout --kill-after 10 3600 \
         "server/tests/dist/$1.py" "$artifacts" "$tools/$guest/root" "${@:4}" \
         --only="${QUORATE_CASES:-}"
@@ -55,6 +60,7 @@ in_guest() {
 
 container_packages=podman,crun,netavark,nftables,containerd,containernetworking-plugins,catatonit
 
+# The upgrade starts at 0.3.0, the last release whose units had a dynamic user.
 gate_machines_systemd() {
     need_dist_tools
     cached dist-5c324b6d released_artifacts 5c324b6d
@@ -81,8 +87,4 @@ gate_machines_kubelet() {
     cached kubectl-1.34 from_conda kubernetes-client=1.34
     PATH=$tools/registry-2/usr/bin:$tools/kubectl-1.34/bin:$PATH
     in_guest node trixie "$container_packages"
-}
-
-gate_machines() {
-    bash .ci/run machines_{systemd,systemd_257,containers,kubelet}
 }

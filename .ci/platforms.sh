@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Gates for other platforms. None runs by default, because each compiles everything again.
+# Gates for other platforms. Each compiles everything again.
 
 # cross_cargo TARGET ARGUMENT...: runs cargo for another platform, in target/cross. If this Rust
 # lacks that platform's standard library, it uses conda-forge's.
@@ -26,6 +26,8 @@ need_arm64_binaries() {
 
 gate_arm64() {
     need_arm64_binaries
+    need_fault_injectors
+    need_server
     isolate
     python3 server/tests/interop/qemu/arm64.py "${quorate:?}" \
         "$QUORATE_ARM64_BINARIES/quorate" ${QUORATE_SEEDS:+"--seeds=$QUORATE_SEEDS"} \
@@ -37,6 +39,7 @@ gate_dist_arm64() {
     need_arm64_binaries
     need dpkg-shlibdeps dpkg-dev
     need umoci umoci
+    need_server
     local out=${scratch:?} root=$scratch/bundle/rootfs program
     server/dist/build --binaries "$(dirname "$quorate")" --output "$out/amd64"
     server/dist/build --binaries "$QUORATE_ARM64_BINARIES" --output "$out/arm64" \
@@ -63,7 +66,7 @@ gate_macos() {
         --workspace --exclude quorate-fuzz --exclude quorate-benches
 }
 
-# Not run by default: type-checks the programs with the oldest Rust that the packages claim.
+# Type-checks the programs with the oldest Rust that the packages claim.
 gate_oldest_rust() {
     local version host
     version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)

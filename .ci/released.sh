@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Gates that check compatibility with the last release.
 
-release=5c324b6d
+release=9cb0e16a
 published=(quorate-core quorate-runtime quorate-sim quorate)
 # Published because those depend on them. Only what they re-export is stable.
 inner_crates=(quorate-{util,tls,storage,proto,client,backup,load})
@@ -13,15 +13,16 @@ gate_released_api() {
     mkdir "${scratch:?}/released"
     cp -a Cargo.* README.md core docs runtime server sim "$scratch/released"
     git archive "$release" benches fuzz | tar -xm -C "$scratch/released"
+    # The last two packages select the features with which `lint` has checked the dependencies.
     cargo check --manifest-path "$scratch/released/Cargo.toml" --target-dir target \
-        -p quorate-benches -p quorate-fuzz --all-targets
+        --all-targets -p quorate-benches -p quorate-fuzz -p quorate-harness -p quorate-testing
 }
 
 old_tree=$scratch/old
 
 unpack_release() {
     rm -rf "$old_tree"
-    mkdir "$old_tree"
+    mkdir -p "$old_tree"
     git archive "$release" | tar -xm -C "$old_tree"
 }
 
@@ -94,31 +95,73 @@ gate_semver() {
     ((status == 0)) || fail "the API of $release is broken; see docs/contributing.md#compatibility"
 }
 
-build_released_server() {
+# build_release DIRECTORY COMMIT: builds the programs of a release before the last.
+build_release() {
+    local release=$2 programs=(quorate) program
     unpack_release
     # An example makes cargo select the features that the tests have already built.
     mkdir -p "$1" "$old_tree/server/examples"
     printf '//! Empty.\nfn main() {}\n' >"$old_tree/server/examples/empty.rs"
-    old_cargo build --workspace --bin quorate --example empty
+    # The gates of machines.sh install the package of this release.
+    [ "$release" != 5c324b6d ] || programs+=(quoratectl)
+    old_cargo build --workspace --example empty "${programs[@]/#/--bin=}"
+    for program in "${programs[@]}"; do
+        cp "$old_tree/target/debug/$program" "$1"
+    done
+}
+
+# build_last_release DIRECTORY: builds its server, and its tests in DIRECTORY/tree.
+build_last_release() {
+    local old_tree=$1/tree name program
+    need jq jq
+    unpack_release
+    # Core has a test `it` too. Many tests run a server in their own process, and need some speed.
+    old_cargo build --workspace --exclude quorate-core-testing --test it --test smoke \
+        --bin process-faults --example trouble_client \
+        --config profile.dev.package.quorate-core.opt-level=1 \
+        --config profile.dev.package.quorate-sim.opt-level=0 \
+        --message-format json-render-diagnostics >"$scratch/artifacts"
+    jq -r 'select(.target.kind == ["test"]) | "\(.target.name) \(.executable)"' \
+        "$scratch/artifacts" | while read -r name program; do
+        cp "$program" "$old_tree/target/debug/test-server-$name"
+    done
+    grep -qF "$old_tree/target/debug/quorate" "$old_tree/target/debug/test-server-smoke" ||
+        fail "the tests run other programs"
     cp "$old_tree/target/debug/quorate" "$1"
+}
+
+# need_release COMMIT: builds that release once, and sets $old_programs to its directory.
+need_release() {
+    if [ "$1" = "$release" ]; then
+        cached "release-$1" build_last_release
+    else
+        cached "release-$1" build_release "$1"
+    fi
+    old_programs=$tools/release-$1
 }
 
 # Runs the released server in clusters with today's.
 gate_upgrade() {
-    local old=${QUORATE_OLD_BINARY:-$tools/quorate-$release/quorate}
-    [ -n "${QUORATE_OLD_BINARY:-}" ] || cached "quorate-$release" build_released_server
+    [ -n "${QUORATE_OLD_BINARY:-}" ] || need_release "$release"
+    local old=${QUORATE_OLD_BINARY:-$old_programs/quorate}
     need_mkfs
+    need_fault_injectors
+    need_tests
     isolate
     QUORATE_OLD_BINARY=$old ignored_tests server it upgrade:: --skip a_purge_is_refused
     process_faults --seconds 45 --old-server "$old"
 }
 
-# upgrade_from RELEASE ARGUMENT...: tests the upgrade from an earlier release.
+# upgrade_from COMMIT ARGUMENT...: tests the upgrade from an earlier release.
 upgrade_from() {
-    local release=$1
-    cached "quorate-$release" build_released_server
+    need_release "$1"
+    need_tests
     isolate
-    QUORATE_OLD_BINARY=$tools/quorate-$release/quorate ignored_tests server it upgrade:: "${@:2}"
+    QUORATE_OLD_BINARY=$old_programs/quorate ignored_tests server it upgrade:: "${@:2}"
+}
+
+gate_upgrade_from_5c324b6d() {
+    upgrade_from 5c324b6d --skip a_purge_is_refused
 }
 
 gate_upgrade_from_31e47ec0() {
@@ -137,28 +180,13 @@ gate_upgrade_from_db3e498() {
     upgrade_from db3e498
 }
 
-# build_released_tests DIRECTORY: unpacks the release there, and builds its test programs.
-build_released_tests() {
-    local old_tree=$1 program
-    need jq jq
-    unpack_release
-    # Core has a test `it` too. Many tests run a server in their own process, and need some speed.
-    program=$(old_cargo build --workspace --exclude quorate-core --test it --bin process-faults \
-        --example trouble_client --config profile.dev.package.quorate-core.opt-level=1 \
-        --config profile.dev.package.quorate-sim.opt-level=0 \
-        --message-format json-render-diagnostics |
-        jq -r 'select(.target.kind == ["test"]).executable')
-    grep -qF "$1/target/debug/quoratectl" "$program" || fail "the tests run other programs"
-    cp "$program" "$1/target/debug/test-server-it"
-}
-
 # Enters the release's tree, with today's programs where its tests and scripts look for their own.
 enter_released_tests() {
-    cached "tests-$release" build_released_tests
     # The old programs may be hard links to files in the build directory.
-    cp --remove-destination "$quorate"{,ctl} "$tools/tests-$release/target/debug"
-    unset QUORATE_BINARY
-    cd "$tools/tests-$release" || exit
+    cp --remove-destination "$quorate"{,ctl} "$old_programs/tree/target/debug"
+    export QUORATE_BINARY=target/debug/quorate
+    unset CARGO_TARGET_DIR
+    cd "$old_programs/tree" || exit
 }
 
 listed_failures=$PWD/.ci/released-failures.txt
@@ -172,34 +200,107 @@ expect_listed_failures() {
         fail "tests marked > failed, and those marked < are listed in $listed_failures but did not"
 }
 
-# run_released_tests ARGUMENT...: adds the names of the tests that fail to $scratch/failed.
+# run_released_tests PROGRAM ARGUMENT...: adds the names of the tests that fail to $scratch/failed.
 run_released_tests() {
-    (cd server && ../target/debug/test-server-it "$@" "${QUORATE_CASES:-}") | tee "$scratch/log" ||
+    (cd server && "../target/debug/test-server-$1" "${@:2}" "${QUORATE_CASES:-}") |
+        tee "$scratch/log" ||
         tac "$scratch/log" | sed -n '1,/^failures:$/s/^    //p' >>"$scratch/failed"
     grep '^test result: ' "$scratch/log" >>"$scratch/results" || fail "the test program crashed"
 }
 
 # The release's own tests, floods and soaks. QUORATE_CASES selects those whose name contains it.
 gate_released_tests() {
-    cached "tests-$release" build_released_tests
+    need_release "$release"
+    need_server
     isolate
     enter_released_tests
     touch "$scratch/failed"
-    run_released_tests --test-threads 4
-    run_released_tests --ignored "${stress_tests[@]:?}"
+    run_released_tests smoke --test-threads 4
+    run_released_tests it --test-threads 4
+    run_released_tests it --ignored "${stress_tests[@]:?}"
     grep -qE ' [1-9][0-9]* (passed|failed);' "$scratch/results" || fail "no test matches"
     expect_listed_failures
 }
 
-# The release's own default gates that start servers, but two: `upgrade` is about the release before
-# it, and `dist` refuses programs of another version.
+# The release's own gates that start servers, but two: `upgrade` is about the release before it, and
+# `dist` refuses programs of another version.
+list_released_gates() {
+    git show "$release:.ci/run" | sed -n '/^waiting_gates=(/,/^)/s/^    //p' |
+        grep -vxE 'dist|upgrade'
+}
+
+# gates_that_read FILE: prints patterns for the released gates that may run or read this file.
+gates_that_read() {
+    case $1 in
+    server/tests/console/* | server/testdata/kubernetes-objects.json) echo 'console|cross_site' ;;
+    package*.json) echo 'console|cross_site' ;;
+    server/tests/clients/*) echo published_clients ;;
+    server/tests/domains/*) echo discovery ;;
+    server/tests/eventsource/*) echo browser ;;
+    server/tests/faults/corruption.py) echo corruption ;;
+    server/tests/faults/* | server/tests/interop/openssl/*) echo 'networks|small_disks' ;;
+    server/tests/interop/etcd/conformance/* | server/tests/metrics.py) echo conformance ;;
+    server/tests/interop/etcd/chains/*) echo certificate_chains ;;
+    server/tests/interop/etcd/*) echo '.*migration|follow|permissions|.*_import|v3_differential' ;;
+    server/tests/interop/etcdctl/*) echo 'etcdctl.*|v3_clients' ;;
+    server/tests/interop/kubernetes/*) echo 'kubernetes.*|client_trouble|v3_import' ;;
+    server/tests/interop/prometheus/* | server/dist/*) echo monitoring ;;
+    server/tests/interop/trouble/* | server/testing/examples/*) echo client_trouble ;;
+    server/tests/interop/recipes/* | docs/recipes.md) echo 'recipes|manual_examples' ;;
+    server/tests/it/* | server/testing/harness/*) echo 'small_disks|continuous_backup' ;;
+    server/tests/smoke/* | server/tests/dist/*) ;;
+    server/tests/tour/*) echo manual_examples ;;
+    # Such as the launcher, which every script uses.
+    server/tests/*) echo '.*' ;;
+    docs/migrating-from-etcd.md) echo 'follow|manual_examples' ;;
+    docs/* | README.md) echo manual_examples ;;
+    sim/process-faults/* | sim/src/check/*) echo process_faults ;;
+    esac
+}
+
+# function_lines NAME: prints a shell function with those that it calls, from the scripts on stdin.
+function_lines() {
+    # shellcheck disable=SC2016 # The inner shell expands these.
+    bash -c 'source /dev/stdin; declare -f $(declare -f "$0" | grep -oE "\w+") "$0"; true' "$1" |
+        sed 's/;$//'
+}
+
+# has_lost_lines GATE: whether today's gate lacks a command or an argument of the released one.
+has_lost_lines() {
+    local scripts=(.ci/{gates,v3,console}.sh)
+    git show "${scripts[@]/#/$release:}" | function_lines "gate_$1" >"$scratch/old-lines"
+    cat "${scripts[@]}" | function_lines "gate_$1" >"$scratch/new-lines"
+    grep -qvxFf "$scratch/new-lines" "$scratch/old-lines"
+}
+
+# A released gate whose scripts and data are unchanged has already run, as today's.
+list_changed_gates() {
+    local file name
+    git diff --name-only --no-renames --diff-filter=a "$release" | while read -r file; do
+        gates_that_read "$file"
+    done >"$scratch/patterns"
+    list_released_gates | while read -r name; do
+        if grep -qxEf "$scratch/patterns" <<<"$name" || has_lost_lines "$name" ||
+            [[ " ${release_tier[*]:?} " != *" $name "* ]]; then
+            echo "$name"
+        fi
+    done
+}
+
+# QUORATE_CASES selects the gates whose name contains it, even if they are unchanged.
 gate_released_scripts() {
+    if [ -n "${QUORATE_CASES:-}" ]; then
+        list_released_gates | grep -F "$QUORATE_CASES" >"$scratch/gates" || fail "no gate matches"
+    else
+        list_changed_gates >"$scratch/gates"
+    fi
+    echo "running these gates of $release: $(xargs <"$scratch/gates")"
+    need_release "$release"
+    need_server
     enter_released_tests
-    sed -n '/^waiting_gates=(/,/^)/s/^    //p' .ci/run | grep -vxE 'dist|upgrade' |
-        grep -F "${QUORATE_CASES:-}" >"$scratch/gates" || fail "no gate matches"
     touch "$scratch/failed"
     # shellcheck disable=SC2016 # The inner shell expands these.
-    xargs -a "$scratch/gates" -P "${QUORATE_CI_JOBS:-2}" -n 1 bash -c '
+    xargs -r -a "$scratch/gates" -P "${server_jobs:?}" -n 1 bash -c '
         bash .ci/run --gate "$1" >"$0/$1.log" 2>&1 && echo "$1 passed" && exit
         printf "%s failed:\n%s\n" "$1" "$(tail -n 40 "$0/$1.log")"
         echo "$1" >>"$0/failed"' "$scratch"

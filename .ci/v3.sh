@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Gates that run real v3 clients against the binary that `build` makes.
+# Gates that run real v3 clients.
 
 interop=server/tests/interop
 
@@ -71,6 +71,7 @@ gate_lint_go() {
 gate_kubernetes() {
     local PATH=$PATH
     need_kube_apiserver
+    need_server
     isolate
     timeout 600 "$interop/kubernetes/api.py" "$quorate" --short
 }
@@ -78,6 +79,7 @@ gate_kubernetes() {
 gate_kubernetes_runbook() {
     local PATH=$PATH
     need_kube_apiserver
+    need_server
     isolate
     timeout 600 "$interop/kubernetes/runbook.py" "$quorate" --trials 2 --together 2
 }
@@ -87,6 +89,7 @@ gate_kubernetes_outages() {
     need ip iproute2
     need_etcd_3_5
     need_kube_apiserver
+    need_server
     isolate
     timeout 600 "$interop/kubernetes/outages.py" "$quorate"
 }
@@ -99,6 +102,7 @@ gate_v3_clients() {
     need npm npm
     cached patroni-4.1 from_pypi 'patroni[etcd3,psycopg3]==4.1.*'
     cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
+    need_server
     isolate
     timeout 600 "$interop/etcdctl/commands.py" "$quorate" --short
     NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 600 \
@@ -114,6 +118,7 @@ gate_recipes() {
     need_clientv3
     need_python 'ruff>=0.14,<0.15' 'mypy>=1.18,<2'
     need_python_clients
+    need_server
     isolate
     timeout 600 "$interop/recipes/recipes.py" "$quorate"
 }
@@ -129,6 +134,8 @@ client_trouble() {
     need strace strace
     cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
     need_python_clients
+    [ -n "${QUORATE_TROUBLE_CLIENT:-}" ] || build_once build_server
+    need_server
     isolate
     NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 1800 \
         "$interop/trouble/run" "$quorate" "$rust" "$@" "${options[@]}"
@@ -139,7 +146,7 @@ gate_client_trouble() {
     client_trouble --no-apiserver --troubles stalled-follower killed-leader
 }
 
-# Not run by default: the whole table of docs/clients.md.
+# The whole table of docs/clients.md.
 gate_client_trouble_full() {
     local PATH=$PATH:/usr/sbin
     need_kube_apiserver
@@ -150,6 +157,7 @@ gate_client_trouble_full() {
 gate_etcdctl_v3() {
     local PATH=$PATH
     need_etcd_3_5
+    need_server
     isolate
     timeout 600 "$interop/etcdctl/compare_v3.py" "$quorate"
 }
@@ -158,6 +166,7 @@ gate_v3_differential() {
     local PATH=$PATH
     need_etcd_3_5
     need_clientv3
+    need_server
     isolate
     timeout 600 "$interop/etcd/differential.py" "$quorate" --requests 4000
 }
@@ -166,6 +175,7 @@ gate_v3_import() {
     local PATH=$PATH
     need_etcd_3_5
     need openssl openssl
+    need_server
     isolate
     timeout 600 "$interop/etcd/import_v3.py" "$quorate" --short
 }
@@ -193,6 +203,7 @@ swap() {
 
 gate_migration() {
     need_etcd_to_migrate
+    need_server
     isolate
     migrate
     swap --seeds 2
@@ -210,12 +221,14 @@ with_old_and_new_etcd() {
 
 gate_follow() {
     need_etcd_to_migrate
+    need_server
     isolate
     with_old_and_new_etcd follow
 }
 
 gate_permissions() {
     need_etcd_to_migrate
+    need_server
     isolate
     with_old_and_new_etcd permissions
 }
@@ -224,12 +237,14 @@ gate_kubernetes_migration() {
     local PATH=$PATH
     need_etcd_3_5
     need_kube_apiserver
+    need_server
     isolate
     timeout 600 "$interop/kubernetes/migration.py" "$quorate" --short
 }
 
 gate_continuous_backup() {
     cached seaweedfs-4.18 from_conda seaweedfs=4.18
+    need_tests
     isolate
     PATH=$tools/seaweedfs-4.18/bin:$PATH ignored_tests server it \
         --exact backup::continuous::faults::restores_from_s3_equal_the_recorded_state
@@ -241,6 +256,7 @@ gate_monitoring() {
     need openssl openssl
     cached prometheus-2 from_debian trixie prometheus promtool
     PATH=$tools/prometheus-2/usr/bin:$PATH
+    need_server
     isolate
     timeout 600 "$interop/prometheus/monitoring.py" "$quorate"
 }
@@ -251,17 +267,19 @@ gate_certificate_chains() {
     cached etcd-sid from_debian sid etcd-server etcd-client
     PATH=$tools/etcd-sid/usr/bin:$PATH
     cached aioquic-1 from_pypi 'aioquic>=1.2,<2'
+    need_server
     isolate
     timeout 600 "$tools/aioquic-1/bin/python" "$interop/etcd/chains/compare.py" "$quorate"
 }
 
-# Not run by default: the full forms of the tests above.
+# The full forms of the tests above.
 gate_v3_full() {
     local PATH=$PATH test
     need_etcd_3_5
     need_clientv3
     need_kube_apiserver
     need_etcd_to_migrate
+    need_server
     isolate
     for test in kubernetes/{api,runbook,migration} etcdctl/commands \
         etcd/{import_v3,differential}; do

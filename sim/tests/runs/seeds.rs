@@ -1,6 +1,6 @@
 //! Fixed seeds pass, and runs are deterministic.
 //!
-//! The ignored tests take minutes. The `sweep` gate runs them.
+//! The ignored tests take minutes. The `profiles` gate runs them.
 
 use std::env;
 use std::process::Command;
@@ -51,13 +51,13 @@ fn three_dozen_seeds_pass_and_replay_from_their_plans() {
 }
 
 #[test]
-#[ignore = "slow; the sweep gate runs it"]
+#[ignore = "slow; the `profiles` gate runs it"]
 fn three_hundred_swarm_seeds_pass_and_are_deterministic() {
     for_each_run(&swarm(0..300), check_deterministic);
 }
 
 #[test]
-#[ignore = "slow; the sweep gate runs it"]
+#[ignore = "slow; the `profiles` gate runs it"]
 fn every_profile_passes() {
     let focused_profiles = Profile::ALL
         .into_iter()
@@ -70,7 +70,7 @@ fn every_profile_passes() {
 
 /// With no intact copy left, members may refuse to start, but never return wrong data.
 #[test]
-#[ignore = "slow; the sweep gate runs it"]
+#[ignore = "slow; the `profiles` gate runs it"]
 fn beyond_the_fault_model_a_cluster_stops_instead_of_returning_wrong_data() {
     let profile = Profile::Beyond;
     let runs: Vec<Run> = (1..=60).map(|seed| Run { profile, seed }).collect();
@@ -79,7 +79,7 @@ fn beyond_the_fault_model_a_cluster_stops_instead_of_returning_wrong_data() {
 }
 
 #[test]
-#[ignore = "slow; the sweep gate runs it"]
+#[ignore = "slow; the `profiles` gate runs it"]
 fn churn_passes_and_replays_from_its_plan_with_checks_off() {
     let runs: Vec<Run> = (0..30).map(Run::churn).collect();
     assert_eq!(runs[7].to_string(), "churn:7");
@@ -88,7 +88,7 @@ fn churn_passes_and_replays_from_its_plan_with_checks_off() {
 }
 
 #[test]
-#[ignore = "slow; the sweep gate runs it"]
+#[ignore = "slow; the `profiles` gate runs it"]
 fn mixed_v2_and_v3_runs_pass_and_reach_every_v3_mark() {
     let runs: Vec<Run> = (0..75).map(|seed| default_run(seed).with_v3()).collect();
     assert_eq!(runs[3].to_string(), "v3-churn:3");
@@ -110,7 +110,7 @@ fn check_same_hash(program: &mut Command, name: Run) -> Result<(), String> {
 
 /// X2: debug and optimized builds give the same trace.
 #[test]
-#[ignore = "needs QUORATE_OPTIMIZED_SIM; the sweep gate runs it"]
+#[ignore = "needs QUORATE_OPTIMIZED_SIM; the `determinism` gate runs it"]
 fn an_optimised_build_runs_alike() {
     let program = env::var_os("QUORATE_OPTIMIZED_SIM").expect("QUORATE_OPTIMIZED_SIM is set");
     for_each_run(&Vec::from_iter((1..65).map(default_run)), |name| {
