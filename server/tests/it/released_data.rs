@@ -20,10 +20,19 @@ use crate::support::{errors, v3};
 /// `root:secret`.
 const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
 
+#[tokio::test]
+async fn opens_the_cleanly_stopped_directories_of_every_release() {
+    check_every_release("stopped").await;
+}
+
+#[tokio::test]
+async fn opens_the_killed_directories_of_every_release() {
+    check_every_release("killed").await;
+}
+
 /// Releases are named by their commits, which docs/releases.md lists. The directories of b0e18c17
 /// have been through a purge.
-#[tokio::test]
-async fn opens_the_cleanly_stopped_and_killed_directories_of_every_release() {
+async fn check_every_release(ending: &str) {
     let releases = [
         "db3e498",
         "0c427947-format-2",
@@ -35,11 +44,9 @@ async fn opens_the_cleanly_stopped_and_killed_directories_of_every_release() {
         "9cb0e16a-lost-slice",
     ];
     for release in releases {
-        for ending in ["stopped", "killed"] {
-            let archive = format!("{release}-{ending}.tar.gz");
-            let checked = AssertUnwindSafe(check(&archive)).catch_unwind();
-            checked.await.expect(&archive);
-        }
+        let archive = format!("{release}-{ending}.tar.gz");
+        let checked = AssertUnwindSafe(check(&archive)).catch_unwind();
+        checked.await.expect(&archive);
     }
 }
 
