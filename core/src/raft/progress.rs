@@ -250,6 +250,12 @@ impl Progress {
         self.maybe_end_catch_up();
     }
 
+    fn begin_catch_up(&mut self, after: Index) {
+        self.catching_up = Some(after);
+        self.catch_up_end = None;
+        self.replayed_bytes = 0;
+    }
+
     fn maybe_end_catch_up(&mut self) {
         if self.catch_up_end.is_some_and(|end| self.matched >= end) {
             self.catching_up = None;
@@ -272,7 +278,7 @@ impl Progress {
             // A probe for the following entry shows whether the peer installed it.
             self.next = last.next();
             self.state = State::Probe { sent: false };
-            (self.catching_up, self.catch_up_end) = (Some(last), None);
+            self.begin_catch_up(last);
             self.install_heartbeats = INSTALL_HEARTBEATS;
         } else {
             self.state = State::Snapshot(Sending::Due);
@@ -420,9 +426,14 @@ impl Progress {
     }
 
     fn continue_after(&mut self, through: Index) {
-        if matches!(self.state, State::Snapshot(_)) && through.next() < self.next {
-            // A stale reply from before the log was trimmed. The peer still needs a snapshot.
-            return;
+        if matches!(self.state, State::Snapshot(_)) {
+            if through.next() < self.next {
+                // A stale reply from before the log was trimmed. The peer still needs a snapshot.
+                return;
+            }
+            // The report of the snapshot's delivery travels apart from this reply, and may come
+            // later or never.
+            self.begin_catch_up(through);
         }
         self.install_heartbeats = 0;
         self.next = self.next.max(through.next());

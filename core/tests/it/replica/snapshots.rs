@@ -326,6 +326,27 @@ fn overflow_retained_log(leader: &mut Member) {
     }
 }
 
+/// The race of the seed `v3-ttl-storm:26429054620209`.
+#[test]
+fn the_log_after_a_snapshot_is_retained_in_any_order_of_its_acknowledgement_and_its_report() {
+    let acknowledge = |it: &mut Member| it.deliver(LAGGING, 2, matched(CHECKPOINT.index.0));
+    let orders: [[fn(&mut Member); 2]; 4] = [
+        [complete_transfer, acknowledge],
+        [acknowledge, complete_transfer],
+        // The receiver's last reply is lost.
+        [acknowledge, fail_transfer],
+        [fail_transfer, acknowledge],
+    ];
+    for (number, order) in orders.into_iter().enumerate() {
+        let mut leader = leader_with_lagging_follower();
+        start_transfer(&mut leader);
+        order.into_iter().for_each(|step| step(&mut leader));
+        let retained = leader.replica.raft().sending();
+        let after = retained.get(&leader.node_id(LAGGING));
+        assert_eq!(after, Some(&CHECKPOINT.index), "order {number}");
+    }
+}
+
 #[test]
 fn a_leader_that_cannot_read_its_snapshot_transfers_leadership_ever_more_rarely() {
     let mut leader = leader_with_lagging_follower();
