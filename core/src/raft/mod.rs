@@ -102,6 +102,7 @@
 //! The leader stamps each entry, so TTLs expire at the same index on every member. A stamp is the
 //! previous one plus a lower bound on the time since, so no wall clock affects it; see `clock`.
 
+mod backoff;
 mod catch_up;
 mod clock;
 mod durability;
@@ -208,7 +209,9 @@ pub struct Raft {
     pub(crate) throttle: Throttle,
     throttled_since: Option<Instant>,
     write_slots: catch_up::WriteSlots,
-    priority_backoff: priority::Backoff,
+    priority_backoff: backoff::Backoff,
+    slow_backoff: backoff::Backoff,
+    unreadable_backoff: backoff::Backoff,
     unreadable: snapshot::Unreadable,
     applied: LogId,
     /// The repair target: the highest index that the log held before entries were lost.

@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::ids::{DiskId, Index, LogId, NodeId, WriteSeq};
 use crate::membership::Membership;
 use crate::protocol::HardState;
+use crate::raft::backoff::{Backoff, Reason};
 use crate::raft::clock::{Anchor, starts_ttl};
 use crate::raft::durability::Durability;
 use crate::raft::log::Log;
@@ -124,7 +125,9 @@ impl Raft {
             delivery_paused: false,
             throttle: Throttle::Off,
             throttled_since: None,
-            priority_backoff: Default::default(),
+            priority_backoff: Backoff::new(Reason::Priority, config.election_timeout),
+            slow_backoff: Backoff::new(Reason::Slow, config.election_timeout),
+            unreadable_backoff: Backoff::new(Reason::UnreadableSnapshot, config.election_timeout),
             unreadable: Default::default(),
             write_slots: Default::default(),
             applied: opening.applied,

@@ -6,16 +6,8 @@
 use crate::ids::NodeId;
 use crate::raft::Raft;
 use crate::raft::role::RoleState;
-use crate::time::{Duration, Instant};
+use crate::time::Instant;
 
-/// A follower must have been ready to lead for this many election timeouts.
-const READY_TIMEOUTS: u32 = 10;
-/// A member that looks healthy as a follower may fail whenever it leads. So each transfer doubles
-/// that wait, up to this many times.
-const DOUBLINGS_MAX: u32 = 5;
-/// The wait is back to normal after this many election timeouts without a transfer, which is four
-/// times the longest wait.
-const RESET_TIMEOUTS: u32 = 4 * (READY_TIMEOUTS << DOUBLINGS_MAX);
 /// An announcement is valid for this many election timeouts. The follower repeats it about twice
 /// per timeout.
 const VALID_TIMEOUTS: u32 = 2;
@@ -26,33 +18,6 @@ pub(super) struct Candidacy {
     priority: u16,
     since: Instant,
     valid_until: Instant,
-}
-
-/// Counts the transfers that this member recently started for one reason. It is kept across
-/// terms, so that the wait is longer if leadership comes back.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Backoff {
-    doublings: u32,
-    reset_at: Instant,
-}
-
-impl Backoff {
-    fn doublings(&self, now: Instant) -> u32 {
-        if now < self.reset_at {
-            self.doublings
-        } else {
-            0
-        }
-    }
-
-    pub(super) fn wait(&self, now: Instant, timeout: Duration) -> Duration {
-        timeout * (READY_TIMEOUTS << self.doublings(now))
-    }
-
-    pub(super) fn on_transfer(&mut self, now: Instant, timeout: Duration) {
-        self.doublings = DOUBLINGS_MAX.min(self.doublings(now) + 1);
-        self.reset_at = now + timeout * RESET_TIMEOUTS;
-    }
 }
 
 impl Raft {
@@ -81,8 +46,8 @@ impl Raft {
         let is_busy = self.is_handing_over()
             || self.is_sending_snapshot()
             || self.configurations.in_force().is_joint();
-        if is_best && !is_busy && now.since(since) >= self.priority_backoff.wait(now, timeout) {
-            self.priority_backoff.on_transfer(now, timeout);
+        if is_best && !is_busy && self.priority_backoff.allows(now, since) {
+            self.priority_backoff.on_handover(now);
             self.transfer(now, from);
         }
     }

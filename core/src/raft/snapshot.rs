@@ -6,7 +6,6 @@ use crate::ids::{Index, LogId, NodeId};
 use crate::membership::Membership;
 use crate::raft::clock::Anchor;
 use crate::raft::membership::Configurations;
-use crate::raft::priority::Backoff;
 use crate::raft::role::{PendingReply, RoleState};
 use crate::raft::{Configuration, Raft};
 use crate::time::{ClusterTime, Instant};
@@ -24,8 +23,6 @@ const REPORT_TIMEOUTS: u32 = 60;
 pub(super) struct Unreadable {
     count: u32,
     reported_until: Instant,
-    backoff: Backoff,
-    next_transfer: Instant,
 }
 
 /// The metadata that Raft needs from a received snapshot.
@@ -145,9 +142,10 @@ impl Raft {
         let unreadable = &mut self.unreadable;
         unreadable.count = unreadable.count.saturating_add(1);
         unreadable.reported_until = now + timeout * REPORT_TIMEOUTS;
-        if has_successor && unreadable.count >= UNREADABLE_MIN && now >= unreadable.next_transfer {
-            unreadable.next_transfer = now + unreadable.backoff.wait(now, timeout);
-            unreadable.backoff.on_transfer(now, timeout);
+        let backoff = &mut self.unreadable_backoff;
+        let has_waited = backoff.allows(now, backoff.last_handover());
+        if has_successor && unreadable.count >= UNREADABLE_MIN && has_waited {
+            backoff.on_handover(now);
             self.transfer_to_best_voter(now);
         }
     }

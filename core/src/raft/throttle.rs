@@ -56,8 +56,8 @@ impl Raft {
         self.is_throttle_lasting(now) && stored < Some(self.hard_state.term)
     }
 
-    /// Transfers leadership once the other voters have shown, for an election timeout in which this
-    /// leader was throttled throughout, that they can commit without it.
+    /// Transfers leadership once the other voters have shown that they can commit without this
+    /// leader, which was throttled throughout the wait of its backoff.
     ///
     /// A peer that is throttled too may still have the whole log, so the leader appends empty
     /// entries as tests: a throttled follower does not acknowledge them. One healthy peer is not
@@ -84,7 +84,7 @@ impl Raft {
         let prompt = test.filter(|it| now.since(it.appended) <= delay_max);
         // A late acknowledgement restarts the series.
         let passing_since = prompt.map_or(now, |it| it.passing_since);
-        let next = if now.since(passing_since) >= timeout {
+        let next = if self.slow_backoff.allows(now, passing_since) {
             self.transfer_to_best_voter(now);
             None
         } else {

@@ -53,6 +53,21 @@ fn a_throttled_leader_hands_over_and_steps_aside_until_its_checkpoint_ends() {
 }
 
 #[test]
+fn a_throttled_successor_waits_ten_election_timeouts_before_it_hands_over_too() {
+    let mut cluster = start(3);
+    let first = throttle(&mut cluster, 1);
+    cluster.run_for(millis(1300));
+    recover(&mut cluster, first);
+    cluster.run_for(seconds(2));
+    let second = throttle(&mut cluster, 1);
+    assert_ne!(second, first);
+    cluster.run_for(seconds(9));
+    assert_eq!(cluster.leader(), second);
+    cluster.run_for(seconds(2));
+    assert_ne!(cluster.leader(), second);
+}
+
+#[test]
 fn new_data_waits_while_a_checkpoint_waits_for_disk_space() {
     let mut cluster = start(1);
     let leader = cluster.leader();
