@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `wal.0000000007` | A segment: an opening record, one record per sync, a closing record |
 //! | `wal.segments` | The ordered segment list, and the state at the start of the log |
-//! | `wal.seals` | The seal: the end of the log when it was last idle |
+//! | `wal.seals` | The seal: the end of the log when it was last idle, or entered a segment |
 //! | `slice.<revision>.<sub>` | A history slice; see [`slice`](mod@slice) |
 //! | Others | Metadata, replaced atomically; see [`metadata_file`] |
 //!
@@ -32,6 +32,7 @@ mod list;
 mod memory;
 pub mod metadata_file;
 mod pool;
+mod rebuild;
 mod record;
 mod recover;
 mod scrub;

@@ -75,6 +75,16 @@ impl Pool {
         self.live.back().expect("a log has a segment").listed
     }
 
+    /// The position before the first write of the active segment.
+    pub(super) fn tail_start(&self) -> Position {
+        self.live.back().expect("a log has a segment").start
+    }
+
+    /// Gives up the ready segments, as [`abandon_after`](Self::abandon_after) requires.
+    pub(super) fn forget_ready(&mut self) {
+        self.ready.clear();
+    }
+
     pub(super) fn record_entry(&mut self, index: Index) {
         let live = self.live.back_mut().expect("a log has a segment");
         live.last = live.last.max(index);

@@ -44,7 +44,7 @@ pub(super) enum Kind {
     Batch,
     /// The end of a segment. It is durable before the next segment is written to.
     Close,
-    /// Only in the seal file: the log was idle and durable up to this position.
+    /// Only in the seal file: the log was durable up to this position.
     Seal,
 }
 

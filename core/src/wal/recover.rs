@@ -8,6 +8,11 @@
 //! For example, if the record of write 7 is unreadable and that of write 8 is intact, write 7 was
 //! synced before 8 began, and may have been acknowledged. If nothing shows a write after 6, write 7
 //! was interrupted.
+//!
+//! A segment that has lost its closing record looks like the active one, and the next like a ready
+//! one if its start cannot be read. The writer therefore seals the first write of each segment.
+//! That seal can be lost too, and releases up to 0.4.0 did not write it. So without such a seal, an
+//! unreadable start leaves a *doubt*: the log is probably complete, but nothing proves it.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -84,6 +89,7 @@ pub(super) struct Replayed {
     pub(super) seals: Seals,
     /// Whether the list has ready segments that are missing, truncated or unreadable.
     pub(super) stale: bool,
+    pub(super) doubt: Option<WalError>,
 }
 
 /// A copy of the last write that recovery read. Its sync may have failed, in which case the page
@@ -96,11 +102,10 @@ pub(super) struct UnsyncedRecord {
     pub(super) bytes: Vec<u8>,
 }
 
-pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
-    let list = List::load(files)?;
+pub(super) fn replay<F: Files>(files: &F, list: &List) -> Result<Replayed, WalError> {
     let seals = Seals::load(files);
-    let mut log = Log::new(&list);
-    let (image, at) = read_segments(files, &list, &mut log)?;
+    let mut log = Log::new(list);
+    let (image, at) = read_segments(files, list, &mut log)?;
 
     // Reading stopped at the offset `at` in `image`. Search the rest of that segment and all later
     // ones for evidence of later writes.
@@ -110,13 +115,21 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     let newest_in_last_segment = later_writes.newest;
     let mut ready = Vec::new();
     let mut stale = false;
+    // The faults that could hide a segment's first write, in the segments after the newest write.
     let mut unreadable_start = None;
+    let mut deleted_start = None;
     later_writes.skip(list.segments[segments_read - 1].cut);
     for listed in &list.segments[segments_read..] {
         let image = SegmentImage::read(files, listed)?;
+        let known = later_writes.newest;
         later_writes.search(&image, 0, log.position)?;
         later_writes.skip(listed.cut);
-        if let Some(at) = image.unread_at(0) {
+        if later_writes.newest != known {
+            unreadable_start = None;
+            deleted_start = None;
+        } else if image.missing || image.short {
+            deleted_start = Some(image.lost_end());
+        } else if let Some(at) = image.unread_at(0).or(image.unread_at(EMPTY_BYTES)) {
             unreadable_start = Some(image.damaged(at, "read error"));
         }
         if image.is_intact() {
@@ -136,11 +149,7 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     // The lost end of this segment may have held any number of writes, unless a later segment shows
     // that the log continued there.
     if (image.missing || image.short) && later_writes.newest == newest_in_last_segment {
-        return Err(if image.missing {
-            WalError::Missing { file: image.name }
-        } else {
-            image.damaged(image.bytes.len(), "file is truncated")
-        });
+        return Err(image.lost_end());
     }
     // An unreadable range where the log may continue could hide acknowledged writes. A seal does
     // not help, because it does not show whether writes followed it.
@@ -151,9 +160,9 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
     if let Some(seal) = seals.newest
         && seal.seq > log.position.seq
     {
-        // No readable record shows where the sealed write is. It may be at the unreadable start of
-        // a later segment, followed by acknowledged writes.
-        if let Some(error) = unreadable_start
+        // No readable record shows where the sealed write is. It may be at the lost start of a
+        // later segment, followed by acknowledged writes.
+        if let Some(error) = unreadable_start.clone().or(deleted_start)
             && newest.is_none_or(|newest| newest.seq < seal.seq)
         {
             return Err(error);
@@ -179,7 +188,11 @@ pub(super) fn replay<F: Files>(files: &F) -> Result<Replayed, WalError> {
         log.abandon_lost_writes(newest);
         ready.clear();
     }
-    Ok(log.end(at, ready, seals, stale, damage, torn))
+    let mut replayed = log.end(at, ready, seals, stale, damage, torn);
+    // For a deleted segment, the seal must do. An operator who frees space tends to delete the
+    // ready segment of every member, and no leader would be left to repair them.
+    replayed.doubt = unreadable_start;
+    Ok(replayed)
 }
 
 /// Reads segments until the log ends or breaks. Returns that segment and the offset in it.
@@ -507,6 +520,7 @@ impl Log {
             position: self.position,
             seals,
             stale,
+            doubt: None,
         }
     }
 }

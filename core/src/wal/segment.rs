@@ -134,6 +134,15 @@ impl SegmentImage {
         unread.find(|&piece| piece < end && at < piece + PIECE_BYTES)
     }
 
+    /// The error for a file that is missing or too short.
+    pub(super) fn lost_end(&self) -> WalError {
+        if self.missing {
+            let file = self.name.clone();
+            return WalError::Missing { file };
+        }
+        self.damaged(self.bytes.len(), "file is truncated")
+    }
+
     pub(super) fn damaged(&self, at: usize, description: &'static str) -> WalError {
         WalError::damaged(&self.name, at as u64, description)
     }

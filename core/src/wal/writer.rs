@@ -10,6 +10,7 @@ use super::files::Files;
 use super::frame;
 use super::list::List;
 use super::pool::Pool;
+use super::rebuild::rebuild_list;
 use super::record::{self, EMPTY_BYTES, Kind, Position};
 use super::recover::{Recovered, Replayed, UnsyncedRecord, replay};
 use super::scrub::{Scrub, verify_small_files};
@@ -107,6 +108,10 @@ struct Pending {
     /// Corrupt data follows the end of the log and must be abandoned.
     damaged: bool,
     stale: bool,
+    /// See [`Wal::doubt`].
+    doubt: Option<WalError>,
+    /// Whether the doubt has raised the repair target, which is stored with a cut.
+    is_distrusted: bool,
 }
 
 impl<F: Files> Wal<F> {
@@ -153,6 +158,59 @@ impl<F: Files> Wal<F> {
     /// `Missing`, `Damaged` or `Version` if the log cannot be trusted, and `File` on a read error.
     /// The files are left untouched.
     pub fn recover(files: F, limits: WalLimits) -> Result<(Self, Recovered), WalError> {
+        let replayed = replay(&files, &List::load(&files)?)?;
+        Self::open(files, limits, replayed)
+    }
+
+    /// Like [`recover`](Self::recover), but does without a corrupt or missing segment list if the
+    /// other files are intact. That leaves a [`doubt`](Self::doubt).
+    ///
+    /// # Errors
+    /// The same as for `recover`.
+    pub fn salvage(files: F, limits: WalLimits) -> Result<(Self, Recovered), WalError> {
+        let replayed = match List::load(&files) {
+            Err(error @ (WalError::Missing { .. } | WalError::Damaged { .. })) => {
+                let replayed = rebuild_list(&files).and_then(|list| replay(&files, &list).ok());
+                let Some(replayed) = replayed.filter(|it| it.recovered.damage.is_none()) else {
+                    return Err(error);
+                };
+                Replayed {
+                    stale: true,
+                    doubt: Some(error),
+                    ..replayed
+                }
+            }
+            list => replay(&files, &list?)?,
+        };
+        Self::open(files, limits, replayed)
+    }
+
+    /// Until the log is resumed: the fault because of which it may lack acknowledged writes,
+    /// although none is known to be lost. A member that has peers must then call
+    /// [`distrust`](Self::distrust).
+    #[must_use]
+    pub fn doubt(&self) -> Option<&WalError> {
+        self.pending.as_ref()?.doubt.as_ref()
+    }
+
+    /// If there is a doubt, makes the log need a repair through at least one more entry than it and
+    /// the tables, which end at `applied`, have. The member thus votes again only after a leader
+    /// has extended its log. Its peers' reminders restore a lost term, and raise the target.
+    pub fn distrust(&mut self, recovered: &mut Recovered, applied: Index) {
+        if let Some(pending) = self.pending.as_mut().filter(|it| it.doubt.is_some()) {
+            let target = self.position.last.index.max(applied).next();
+            recovered.held = recovered.held.max(Some(target));
+            self.pool.repair_target = recovered.held;
+            self.pool.forget_ready();
+            pending.is_distrusted = true;
+        }
+    }
+
+    fn open(
+        files: F,
+        limits: WalLimits,
+        replayed: Replayed,
+    ) -> Result<(Self, Recovered), WalError> {
         limits.check();
         let Replayed {
             recovered,
@@ -163,7 +221,8 @@ impl<F: Files> Wal<F> {
             position,
             seals,
             stale,
-        } = replay(&files)?;
+            doubt,
+        } = replayed;
         let names = files.list().map_err(|error| WalError::of("", error))?;
         let wal = Self {
             disk: Disk::new(files),
@@ -177,6 +236,8 @@ impl<F: Files> Wal<F> {
                 torn: recovered.torn.is_some(),
                 damaged: recovered.damage.is_some(),
                 stale,
+                doubt,
+                is_distrusted: false,
             }),
             buffer: Vec::new(),
             rotation: None,
@@ -205,11 +266,7 @@ impl<F: Files> Wal<F> {
     fn fix_pending(&mut self, pending: &Pending) -> Result<(), WalError> {
         let made = self.seals.create(&mut self.disk.files);
         self.disk.record_failure(made)?;
-        if pending.damaged {
-            let (at, then) = (self.offset, self.position);
-            self.pool.abandon_after(&mut self.disk, Cut { at, then })?;
-            self.offset = 0;
-        } else {
+        if !pending.damaged {
             if pending.torn {
                 self.zero_after_end()?;
             }
@@ -221,9 +278,13 @@ impl<F: Files> Wal<F> {
             let tail = segment_name(self.pool.tail().generation);
             self.disk.sync(&tail)?;
             self.disk.sync_dir()?;
-            if pending.stale {
-                self.pool.store(&mut self.disk)?;
-            }
+        }
+        if pending.damaged || pending.is_distrusted {
+            let (at, then) = (self.offset, self.position);
+            self.pool.abandon_after(&mut self.disk, Cut { at, then })?;
+            self.offset = 0;
+        } else if pending.stale {
+            self.pool.store(&mut self.disk)?;
         }
         // Remove unlisted files last. Until the new segment list is stored, they may hold the later
         // writes from which the next recovery would detect the corruption.
@@ -447,7 +508,7 @@ impl<F: Files> Wal<F> {
 
     /// Appends a padded record and syncs it. A write that changes nothing also seals the log: it
     /// records the log's end in the seal file, so that recovery can detect the loss of the last
-    /// record.
+    /// record. So does the first write after a closed segment, in case its closing record is lost.
     fn write_record(
         &mut self,
         record: &mut [u8],
@@ -469,7 +530,10 @@ impl<F: Files> Wal<F> {
         self.disk.write(&name, self.offset, record)?;
         self.disk.sync(&name)?;
 
-        let seals = is_empty && after.hard_state == self.position.hard_state;
+        let is_idle = is_empty && after.hard_state == self.position.hard_state;
+        let sealed = self.seals.newest.map(|seal| seal.seq);
+        let follows_closed = self.pool.live().nth(1).is_some();
+        let seals = is_idle || follows_closed && sealed <= Some(self.pool.tail_start().seq);
         self.offset += record.len() as u64;
         self.position = after;
         self.pool.record_entry(highest);

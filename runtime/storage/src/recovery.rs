@@ -11,7 +11,7 @@ use quorate_core::membership::Membership;
 use quorate_core::store::Store;
 use quorate_core::wal::{self, LogMismatch, Recovered, Tail, Wal, WalError, WalLimits};
 use quorate_core::{BootstrapRecord, LogId, NodeId, RecoveredState};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use crate::disk::Disk;
 use crate::error::{Damage, StartError};
@@ -62,7 +62,7 @@ fn try_recover(
 ) -> Result<(RecoveredState, OpenFiles), StartError> {
     let (generation, slices) = (layout.generation()?, layout.history());
     let tables = || open_tables(layout.disk(), &layout.tables(generation));
-    let log = || Wal::recover(layout.wal(), limits);
+    let log = || Wal::salvage(layout.wal(), limits);
     let survey = || history::survey(&slices);
     let (tables, log, survey) = if layout.disk().limits().uses_threads {
         // The tables take longest, so the WAL and history are read in parallel.
@@ -77,7 +77,7 @@ fn try_recover(
     } else {
         (tables(), log(), survey())
     };
-    let (mut log, recovered) = log.map_err(|e| wal_error(layout.wal().path(), e))?;
+    let (mut log, mut recovered) = log.map_err(|e| wal_error(layout.wal().path(), e))?;
 
     let (store, tables, generation) = match tables {
         Ok((store, tables)) => (store, tables, generation),
@@ -98,6 +98,22 @@ fn try_recover(
     // A sole voter has no leader that could send it lost entries again.
     let is_alone =
         Membership::recovered(&bootstrap, &store, &recovered.entries).is_sole_voter(node);
+    match log.doubt() {
+        Some(what) if is_alone => warn!(
+            %what,
+            "a file of the WAL is corrupt, but no write is known to be lost; starting, because \
+             there is no other voter to compare with; check the disk"
+        ),
+        Some(what) => {
+            error!(
+                %what,
+                "WAL corruption found: this member will not vote until the leader has repaired \
+                 its log"
+            );
+            log.distrust(&mut recovered, applied.index);
+        }
+        None => {}
+    }
     let tail = reconcile_log(layout, is_alone, applied, recovered)?;
 
     // Verification is complete, so files may now be modified.

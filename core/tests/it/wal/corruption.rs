@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use quorate_core::rng::Rng;
-use quorate_core::wal::{Files, MemoryFiles, Wal, WalError};
+use quorate_core::wal::{Files, MemoryFiles, Recovered, Wal, WalError};
 use quorate_core::{Index, Term};
 use quorate_core_testing::Log;
 
@@ -493,6 +493,93 @@ fn a_corrupt_opening_or_closing_record_loses_nothing() {
                 Recovery::Intact,
                 "{context}"
             );
+        }
+    }
+}
+
+/// An unsealed log whose first segment has lost its closing record. Only the second has term 2.
+fn log_without_a_closing_record() -> MemoryFiles {
+    const CLOSING_BYTES: usize = 72;
+    let (mut wal, mut states) = (new_wal(), vec![Log::default()]);
+    let mut index = 1;
+    while wal.files().bytes(SECOND_SEGMENT)[0] == 0 {
+        append(&mut wal, &mut states, 1, index..index + 1);
+        index += 1;
+    }
+    append(&mut wal, &mut states, 2, NO_ENTRIES);
+    let mut files = wal.into_files();
+    let end = (last_used_offset(&files, FIRST_SEGMENT) + 1).next_multiple_of(8);
+    files.zero(FIRST_SEGMENT, end - CLOSING_BYTES..end);
+    files
+}
+
+fn make_second_segment_unreadable(files: &mut MemoryFiles) {
+    files.set_unreadable(SECOND_SEGMENT, 0..TINY_LIMITS.segment_bytes);
+}
+
+/// The faults of the seeds `drift:52563552632904` and `v3-powercut:26429054616919`.
+#[test]
+fn a_lost_closing_record_does_not_hide_the_loss_of_the_next_segment() {
+    let faults: [fn(&mut MemoryFiles); 3] = [
+        make_second_segment_unreadable,
+        |files| files.lose(SECOND_SEGMENT),
+        |files| files.cut(SECOND_SEGMENT, 0),
+    ];
+    for fault in faults {
+        let mut files = log_without_a_closing_record();
+        fault(&mut files);
+        let error = Wal::recover(files, TINY_LIMITS).unwrap_err();
+        assert!(error.to_string().contains(SECOND_SEGMENT), "{error}");
+    }
+}
+
+#[test]
+fn a_log_that_may_be_incomplete_needs_a_repair_even_after_an_interrupted_start() {
+    let mut original = log_without_a_closing_record();
+    make_second_segment_unreadable(&mut original);
+    original.lose(SEALS);
+    let start = |files| {
+        let (mut wal, mut recovered) = Wal::salvage(files, TINY_LIMITS).unwrap();
+        wal.distrust(&mut recovered, Index::ZERO);
+        assert_eq!(recovered.held, Some(wal.last().index.next()));
+        wal
+    };
+    for changes in 0.. {
+        let mut wal = start(original.clone());
+        wal.files_mut().fail_after(Some(changes));
+        let has_completed = wal.resume().is_ok();
+        let mut files = wal.into_files();
+        files.crash(|| false);
+        let wal = start(files);
+        if has_completed {
+            assert_eq!(wal.doubt(), None, "the repair target is stored");
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_lost_segment_list_is_rebuilt_only_with_every_write() {
+    for seed in 0..30 {
+        let (mut files, _) = sealed_random_log(seed, 12, Trim::for_seed(seed));
+        let (_, intact) = Wal::recover(files.clone(), TINY_LIMITS).unwrap();
+        let check = |found: &Recovered| {
+            assert_eq!(found.persisted, intact.persisted, "seed {seed}");
+            assert_eq!(found.hard_state, intact.hard_state, "seed {seed}");
+        };
+        files.flip(SEGMENT_LIST, 20, 1);
+        let (mut wal, found) = Wal::salvage(files.clone(), TINY_LIMITS).unwrap();
+        check(&found);
+        assert!(found.entries.ends_with(&intact.entries), "seed {seed}");
+        assert!(wal.doubt().is_some());
+        wal.resume().unwrap();
+        assert_eq!(reopen(wal).1, found);
+        for name in files.list().unwrap() {
+            let mut files = files.clone();
+            files.lose(&name);
+            if let Ok((_, found)) = Wal::salvage(files, TINY_LIMITS) {
+                check(&found);
+            }
         }
     }
 }

@@ -143,6 +143,20 @@ impl Storages {
         // Recovery cannot tell a corrupt last write from a torn one, and drops both, which lowers
         // `persisted`. If no entry is left, it adds a write of its own instead.
         let is_torn = state.persisted < intact.state.persisted || found.is_none();
+        // The list holds no write, so a log that is rebuilt without it must have them all.
+        let has_forgotten =
+            state.persisted < intact.state.persisted || state.hard_state != intact.state.hard_state;
+        ensure(
+            !(path.ends_with("wal.segments") && has_forgotten),
+            "R11",
+            &[node_index],
+            || {
+                format!(
+                    "without its segment list, n{node_index} recovers only {}",
+                    state.persisted
+                )
+            },
+        )?;
         ensure(
             found == expected || state.held.is_some() || is_torn,
             "F6",

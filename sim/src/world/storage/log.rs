@@ -96,7 +96,7 @@ impl Auditor<'_> {
     ) -> Verdict {
         let (storage, mut volume) = (&self.storages[node_index], midway.copy());
         volume.end_process(Some(draw));
-        let recover = || Wal::recover(storage.layout_of(&volume).wal(), self.ctx.limits);
+        let recover = || Wal::salvage(storage.layout_of(&volume).wal(), self.ctx.limits);
         let in_flight = storage.running().unsynced.front().map(|write| write.seq);
         let log = match recover().map(|(_, log)| log) {
             Ok(log) if log.damage.is_none() && in_flight <= Some(log.persisted.next()) => log,
@@ -109,7 +109,8 @@ impl Auditor<'_> {
         };
         volume.make_log_end_unreadable(draw);
         // A member that refuses to start is replaced.
-        recover().map_or(Ok(()), |(_, found)| {
+        recover().map_or(Ok(()), |(mut wal, mut found)| {
+            wal.distrust(&mut found, self.nodes[node_index].tables.applied.index);
             check_unreadable_tail(node_index, &image_of(&found), &image_of(&log))
         })
     }
