@@ -16,6 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -83,17 +84,27 @@ class Store:
         self.backup = new_directory() / "backup"
 
     def fill(self, sizes: dict[str, int]) -> None:
-        """Since the revision `old`, /live/ has had one put, and /batch/ was deleted."""
+        """Since the revision `old`, /live/ has had one put, and /batch/ was deleted.
+
+        One key of /busy/ has changed in every slice.
+        """
         self.put("live", 10 * PAGE_KEYS, 10 * PAGE_KEYS)
         self.key = self.member.call("kv/range", limit=1, **prefix("live"))["kvs"][0]["key"]
         self.put(QUIET[0], QUIET_KEYS, QUIET_KEYS)
+        for number in range(QUIET_KEYS):
+            self.member.call("kv/put", key=b64(f"/busy/{number}"), value=b64("old"))
         self.put("batch", sizes["revision"], sizes["revision"])
         self.put("hot", sizes["keys"], sizes["keys"])
         self.old = self.revision()
         self.old_index = int(self.member.send("GET", "/v2/keys/none").headers["X-Etcd-Index"])
         self.member.call("kv/put", key=self.key)
         self.member.call("kv/deleterange", **prefix("batch"))
-        self.put("hot", sizes["keys"], sizes["history"], "--random")
+        with ThreadPoolExecutor() as pool:
+            load = pool.submit(self.put, "hot", sizes["keys"], sizes["history"], "--random")
+            while not load.done():
+                self.member.call("kv/put", key=b64("/busy/0"), value=b64("new"))
+                time.sleep(0.01)
+            load.result()
 
     def put(self, name: str, keys: int, requests: int, *flags: str) -> None:
         self.ctl(
@@ -249,6 +260,7 @@ OPERATIONS: dict[str, tuple[Callable[[Store], int | Cost], set[str]]] = {
     ),
     "resumed watch": (Store.watch, {"revision"}),
     "quiet list": (lambda it: it.range(QUIET_KEYS, revision=it.old, **prefix(QUIET[0])), set()),
+    "busy list": (lambda it: it.range(QUIET_KEYS, revision=it.old, **prefix("busy")), set()),
     "quiet watches": (lambda it: it.quiet_watches(is_v2=False), set()),
     "v2 watches": (lambda it: it.quiet_watches(is_v2=True), set()),
     "history": (Store.history, {"revision"}),

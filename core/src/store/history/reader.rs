@@ -26,6 +26,16 @@ pub trait SliceReader {
     /// Whether the slice may have an event for one of `keys`. This costs far less than its outline.
     fn may_change(&mut self, slice: SliceId, keys: &KeyRange) -> bool;
 
+    /// Like [`may_change`](Self::may_change), but may disregard the keys that are not `is_wanted`.
+    fn may_change_wanted(
+        &mut self,
+        slice: SliceId,
+        keys: &KeyRange,
+        _is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        self.may_change(slice, keys)
+    }
+
     /// Whether the slice may have an event that [changes a TTL](crate::store::Event::changes_ttl).
     fn may_change_ttl(&mut self, _slice: SliceId) -> bool {
         true

@@ -4,6 +4,7 @@
 //! A view shares its memory with the live keys until writes *displace* them: overwrite, remove or
 //! copy them. The growth of the store's count of displaced bytes thus bounds what views keep alive.
 
+use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
@@ -31,6 +32,33 @@ pub struct View {
     /// The store's count of displaced bytes when the underlying snapshot was taken.
     taken_at: u64,
     taken_bytes: u64,
+    /// The progress of a read that started from this view and gave up. A retry continues it, so a
+    /// list that outlasts its client's timeout succeeds in the end.
+    pub(super) unfinished: Option<Box<Rewind>>,
+}
+
+/// A view that is being taken back to an earlier revision.
+#[derive(Clone, Debug)]
+pub(super) struct Rewind {
+    /// Has the wanted range and revision, but is right only for the keys that are done.
+    pub(super) view: View,
+    /// The keys whose first later change is at or before this revision are done.
+    pub(super) through: V3Revision,
+}
+
+impl Rewind {
+    pub(super) fn new(start: &View, range: &KeyRange, revision: V3Revision) -> Self {
+        let mut view = start.clone().within(range.clone());
+        view.revision = revision;
+        Self {
+            view,
+            through: revision,
+        }
+    }
+
+    pub(super) fn is_for(&self, range: &KeyRange, revision: V3Revision) -> bool {
+        self.view.revision == revision && self.view.range.as_ref() == Some(range)
+    }
 }
 
 impl View {
@@ -42,6 +70,7 @@ impl View {
             has_locators: false,
             taken_at: live.displaced_bytes(),
             taken_bytes: live.bytes(),
+            unfinished: None,
         }
     }
 
@@ -55,6 +84,11 @@ impl View {
         self.keys.set(name, key);
     }
 
+    /// The view with the oldest values that this one keeps: that of its rewind, or itself.
+    pub(super) fn oldest(&self) -> &Self {
+        self.unfinished.as_ref().map_or(self, |it| &it.view)
+    }
+
     fn covers(&self, range: &KeyRange) -> bool {
         self.range.as_ref().is_none_or(|own| own.covers(range))
     }
@@ -65,7 +99,8 @@ impl View {
         // sum since the snapshot is what was added.
         let total = self.keys.bytes() + self.keys.displaced_bytes();
         let added = total.saturating_sub(self.taken_bytes + self.taken_at);
-        added.min(self.keys.bytes())
+        let unfinished = self.unfinished.as_ref();
+        added.min(self.keys.bytes()) + unfinished.map_or(0, |it| it.view.restored_bytes())
     }
 }
 
@@ -86,12 +121,16 @@ impl ViewCache {
     /// Caches `view`, in place of the views of the same revision whose ranges it covers.
     pub(crate) fn insert(&mut self, now: Instant, view: View, store: &Store) {
         // A read that began before a purge must not bring the purged values back into the cache.
-        if view.revision < store.purged_revision() {
+        if view.oldest().revision < store.purged_revision() {
             return;
         }
         let is_covered = |old: &View| old.range.as_ref().is_some_and(|it| view.covers(it));
+        // A finished view also replaces the unfinished rewinds to its revision.
+        let is_superseded = |old: &View| {
+            old.oldest().revision == view.oldest().revision && old.revision >= view.revision
+        };
         self.views
-            .retain(|(_, old)| old.revision != view.revision || !is_covered(old));
+            .retain(|(_, old)| !is_superseded(old) || !is_covered(old));
         self.views.push_back((now, view));
         self.update_valid_until(store);
         self.trim(now, store);
@@ -110,7 +149,8 @@ impl ViewCache {
         let purged = store.purged_revision();
         if self.purged != purged {
             self.purged = purged;
-            self.views.retain(|(_, view)| view.revision >= purged);
+            self.views
+                .retain(|(_, view)| view.oldest().revision >= purged);
             self.update_valid_until(store);
         }
         while let Some((used, _)) = self.views.front()
@@ -126,8 +166,8 @@ impl ViewCache {
         }
     }
 
-    /// The best starting point for reading `range` at `revision`: a view of that revision, or else
-    /// the next newer one.
+    /// The best starting point for reading `range` at `revision`: a view of that revision, one
+    /// with the progress of an earlier attempt, or else the next newer one.
     pub(super) fn nearest(
         &mut self,
         now: Instant,
@@ -136,7 +176,10 @@ impl ViewCache {
     ) -> Option<&View> {
         let views = self.views.iter().enumerate();
         let usable = views.filter(|(_, (_, view))| view.revision >= revision && view.covers(range));
-        let (position, _) = usable.min_by_key(|(_, (_, view))| view.revision)?;
+        let (position, _) = usable.min_by_key(|(_, (_, view))| {
+            let has_progress = view.unfinished.iter().any(|it| it.is_for(range, revision));
+            (view.revision != revision, !has_progress, view.revision)
+        })?;
         let (_, view) = self.views.remove(position)?;
         self.views.push_back((now, view));
         self.views.back().map(|(_, view)| view)

@@ -328,7 +328,7 @@ impl Read {
                 let mut past = source.start.clone();
                 let rewound = source.rewind(&mut past, &range.keys, range.revision, reader);
                 let result = rewound.and_then(|()| past.read(&range, current, reader));
-                if past.revision < source.start.revision {
+                if past.oldest().revision < source.start.revision {
                     *view = Some(past.within(range.keys));
                 }
                 Reply::Kv(result?)

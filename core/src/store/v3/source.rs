@@ -1,20 +1,28 @@
 //! Evaluates v3 ranges on a [`View`]. For a past revision, it first undoes later events, which come
 //! from history in [`Segment`]s. A read fetches only the values that it returns or sorts by.
 
+use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 use core::ops;
 
+use super::cache::Rewind;
 use super::{Error, KeyRange, KeyValue, OpResult, Range, SortBy, View};
 use crate::ids::V3Revision;
 use crate::protocol::v3::ensure;
 use crate::store::history::{Segment, SegmentRows};
 use crate::store::key::{Key, Keys};
+use crate::store::keyspace::NODE_OVERHEAD;
 use crate::store::tag::Effect;
 use crate::store::{Outline, SliceReader, Value};
 
 /// The most versions of a key that a read goes back through before it searches forward instead.
 const VERSIONS_FOLLOWED_MAX: usize = 2;
+
+/// The memory in which a read remembers the keys that did not exist at its revision. A queue can
+/// have any number of them. Beyond this, their later changes only cost the loading of slices.
+const ABSENT_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, Debug)]
 pub(super) struct Source {
@@ -38,8 +46,8 @@ impl Source {
     }
 
     /// Takes `view`, a copy of `start`, back to `revision` within `range`. It reads no large value,
-    /// and no segment that is known to change only other keys. After an error, the view is valid at
-    /// the revision that it has reached.
+    /// and no segment that is known to change only other keys. After an error, the view has its old
+    /// revision, and any progress in [`View::unfinished`].
     pub(super) fn rewind(
         &self,
         view: &mut View,
@@ -47,8 +55,8 @@ impl Source {
         revision: V3Revision,
         reader: &mut dyn SliceReader,
     ) -> Result<(), Error> {
-        let newest = self.start.revision;
-        check_revision(revision, self.floor, newest)?;
+        let unfinished = view.unfinished.take();
+        check_revision(revision, self.floor, self.start.revision)?;
         // As in etcd, a revision of 0 or less selects the current one.
         if revision <= 0 || is_unchanged(&view.keys, range, revision) {
             return Ok(());
@@ -57,25 +65,62 @@ impl Source {
             view.set(&range.key, self.key_at(range, revision, reader)?);
             return Ok(());
         }
-        for segment in (self.history.iter().rev()).take_while(|it| it.last > revision) {
-            if !segment.may_change(range, reader) {
+        let mut rewind = match unfinished.filter(|it| it.is_for(range, revision)) {
+            Some(rewind) => *rewind,
+            None => Rewind::new(view, range, revision),
+        };
+        let result = self.undo_first_changes(&mut rewind, range, reader);
+        match result {
+            Ok(()) => *view = rewind.view,
+            Err(_) if rewind.through > revision => view.unfinished = Some(Box::new(rewind)),
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Goes forward from the wanted revision. A key's first change holds the version that it had
+    /// then, which *resolves* the key. A segment that changes only resolved keys is not loaded, so
+    /// a busy key costs one slice however long history is.
+    fn undo_first_changes(
+        &self,
+        rewind: &mut Rewind,
+        range: &KeyRange,
+        reader: &mut dyn SliceReader,
+    ) -> Result<(), Error> {
+        let Rewind { view, through } = rewind;
+        let revision = view.revision;
+        let is_old = |key: &Key| key.meta().mod_revision <= revision;
+        let mut absent = BTreeSet::<Value>::new();
+        let mut absent_bytes = 0;
+        let is_unresolved = |view: &View, absent: &BTreeSet<Value>, name: &[u8]| {
+            !view.keys.get(name).is_some_and(is_old) && !absent.contains(name)
+        };
+        for segment in &self.history[self.history.partition_point(|it| it.last <= *through)..] {
+            if let SegmentRows::Cold(info) = &segment.rows
+                && !reader.may_change_wanted(info.id, range, &|it| is_unresolved(view, &absent, it))
+            {
+                *through = segment.last;
                 continue;
             }
-            // Loading a cold segment can fail, so first record how far the view has come. That is a
-            // whole revision, because a cold segment is a closed slice, which never ends inside
-            // one.
-            if segment.is_cold() {
-                view.revision = view.revision.min(segment.last);
-            }
             let outline = segment.load(reader)?;
-            for position in positions(&outline, revision, newest).rev() {
+            for position in positions(&outline, revision, self.start.revision) {
                 let row = &outline.rows[position];
-                if row.effect() != Effect::None && range.contains(&row.path) {
-                    view.set(row.path.as_key(), outline.key_before(position));
+                let is_change = row.effect() != Effect::None && range.contains(&row.path);
+                if !is_change || !is_unresolved(view, &absent, &row.path) {
+                    continue;
                 }
+                // The version is newer if this is a later change of a key that `absent` omits.
+                let key = outline.key_before(position).filter(is_old);
+                if key.is_none() && absent_bytes < ABSENT_BYTES_MAX {
+                    absent_bytes += NODE_OVERHEAD + row.path.len() as u64;
+                    absent.insert(row.path.as_key().clone());
+                }
+                view.set(row.path.as_key(), key);
             }
+            // Only a cold segment can fail to load. Those before it are closed slices, which never
+            // end inside a revision.
+            *through = segment.last;
         }
-        view.revision = revision;
         Ok(())
     }
 

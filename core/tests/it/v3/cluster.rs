@@ -13,7 +13,7 @@ use quorate_core::{AutoCompaction, Duration, NodeId, RequestError};
 use super::requests::{delete, format_reply, keys, put, put_with_lease, read_all_at, txn};
 use super::test_store::TestStore;
 use crate::fixtures::{command, millis, path, refusal, set};
-use crate::harness::{Cluster, Completion, Member, PendingRequest};
+use crate::harness::{Cluster, Completion, Member, PendingRequest, Setup};
 
 impl Cluster {
     fn submit_v3(&mut self, member: NodeId, request: Request) -> PendingRequest {
@@ -343,6 +343,46 @@ fn one_view_may_exceed_the_cache_limit() {
     cluster.input(leader, Input::CacheView(Box::new(view.unwrap())));
     let request = cluster.submit_v3(leader, Request::Kv(read_all_at(2)));
     assert!(cluster.outcome(request).is_cheap());
+}
+
+#[test]
+fn a_list_that_is_given_up_again_and_again_loads_each_slice_once() {
+    let mut db = TestStore::new();
+    db.configure(|settings| settings.slice_bytes = 1);
+    let put_all = |value| (0..20).map(move |number| put(&format!("k{number}"), value));
+    db.run(txn(put_all("old"))).unwrap();
+    let revision = db.store.v3_revision();
+    let list = Request::Kv(read_all_at(revision));
+    let expected = db.call(list.clone()).unwrap();
+    for op in put_all("new") {
+        db.run(op).unwrap();
+    }
+    db.restart();
+
+    let mut member = Member::single_with(Setup {
+        store: db.store.clone(),
+        ..Setup::with_format(ClusterFormat::V3)
+    });
+    let mut loaded = Vec::new();
+    let found = (1..=20).find_map(|attempt| {
+        let request = member.call(list.clone());
+        member.settle();
+        let Ok(ReplyBody::V3(outcome)) = member.result(request) else {
+            panic!("the list must be accepted");
+        };
+        let (result, view) = outcome.evaluate(|id| {
+            if loaded.len() == 3 * attempt {
+                return Err(v2::HistoryLost);
+            }
+            assert!(!loaded.contains(&id), "slice {id} is loaded again");
+            loaded.push(id);
+            Ok(db.tables.slices[&id].clone())
+        });
+        member.input(Input::CacheView(Box::new(view.unwrap())));
+        result.ok()
+    });
+    assert!(loaded.len() > 10, "the list must need several attempts");
+    assert_eq!(format_reply(&found.unwrap()), format_reply(&expected));
 }
 
 /// A *guarded* write is permitted only on a key or only on a directory. It must work before v3 is

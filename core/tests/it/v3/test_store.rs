@@ -46,6 +46,16 @@ impl SliceReader for IndexedSlices<'_> {
         events.iter().any(|event| keys.contains(&event.path))
     }
 
+    fn may_change_wanted(
+        &mut self,
+        slice: SliceId,
+        keys: &KeyRange,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        let mut events = self.0.tables.slices[&slice].iter();
+        events.any(|event| keys.contains(&event.path) && is_wanted(&event.path))
+    }
+
     fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
         self.1 += 1;
         Ok(Outline::new(
@@ -148,19 +158,25 @@ impl TestStore {
 
     /// Also returns the number of slices that the read has loaded.
     pub(super) fn read_key_at(&self, key: &str, revision: i64) -> (Option<KeyValue>, usize) {
+        let (mut kvs, slices_loaded) = self.list_at(keys(key, ""), revision);
+        assert!(kvs.len() <= 1, "the range has only one key");
+        (kvs.pop(), slices_loaded)
+    }
+
+    /// Returns the keys, and the number of slices that were loaded for them.
+    pub(super) fn list_at(&self, keys: KeyRange, revision: i64) -> (Vec<KeyValue>, usize) {
         let range = Range {
             revision,
-            ..keys(key, "").into()
+            ..keys.into()
         };
         let outcome = self.store.read_v3(&Request::Kv(Op::Range(range)).into());
         let mut reader = IndexedSlices(self, 0);
         let (reply, _) = outcome.evaluate_from(&|| true, &mut reader);
         let IndexedSlices(_, slices_loaded) = reader;
-        let Ok(Reply::Kv(OpResult::Range { mut kvs, .. })) = reply else {
+        let Ok(Reply::Kv(OpResult::Range { kvs, .. })) = reply else {
             panic!("revision {revision} must be readable: {reply:?}")
         };
-        assert!(kvs.len() <= 1, "the range has only one key");
-        (kvs.pop(), slices_loaded)
+        (kvs, slices_loaded)
     }
 
     fn evaluate(&self, outcome: Outcome) -> Result<Reply, Error> {

@@ -382,3 +382,28 @@ fn one_key_at_an_old_revision_needs_only_the_slices_that_change_it() {
     db.restart();
     assert_reads(&db, "changed", Some("old"));
 }
+
+#[test]
+fn a_list_at_an_old_revision_loads_only_the_first_change_of_each_busy_key() {
+    let mut db = TestStore::new();
+    db.configure(|settings| settings.slice_bytes = 1_000);
+    let names = ["l/busy", "l/late", "l/quiet", "l/recreated"];
+    db.run(txn(names.map(|name| put(name, "old")))).unwrap();
+    let revision = db.store.v3_revision();
+    let (expected, _) = db.list_at(keys("l/", "l0"), revision);
+    for _ in 0..500 {
+        for name in ["l/new", "l/recreated"] {
+            db.run(delete(name, "")).unwrap();
+            db.run(put(name, "new")).unwrap();
+        }
+        db.run(put("l/busy", "new")).unwrap();
+    }
+    db.run(put("l/late", "new")).unwrap();
+    db.checkpoint();
+    db.restart();
+    assert!(db.tables.slices.len() > 50);
+
+    let (found, slices) = db.list_at(keys("l/", "l0"), revision);
+    assert_eq!(found, expected);
+    assert!(slices <= 3, "the list must not need {slices} slices");
+}

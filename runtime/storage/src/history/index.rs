@@ -259,6 +259,26 @@ impl SliceFiles {
         found.unwrap_or(true)
     }
 
+    /// Whether the slice has an event for a key in `range` that `is_wanted`. True if it cannot be
+    /// read.
+    pub(super) fn may_change_wanted(
+        &self,
+        id: SliceId,
+        range: &KeyRange,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        let found = self.query(id, |index| {
+            let root = index.cached_summary()?.keys;
+            let mut is_found = false;
+            index.scan(root, &range.key, &mut |key, _| {
+                is_found = range.contains(key) && is_wanted(key);
+                range.contains(key) && !is_found
+            })?;
+            Some(is_found)
+        });
+        found.unwrap_or(true)
+    }
+
     /// Whether the slice has an event that changes a TTL. True if it cannot be read.
     pub(super) fn may_change_ttl(&self, id: SliceId) -> bool {
         let found = self.query(id, |index| Some(index.cached_summary()?.changes_ttl));

@@ -93,6 +93,15 @@ impl SliceReader for Request<'_> {
         !(self.is_wanted)() || self.files.may_change(slice, std::slice::from_ref(keys))
     }
 
+    fn may_change_wanted(
+        &mut self,
+        slice: SliceId,
+        keys: &KeyRange,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        !(self.is_wanted)() || self.files.may_change_wanted(slice, keys, is_wanted)
+    }
+
     fn may_change_ttl(&mut self, slice: SliceId) -> bool {
         !(self.is_wanted)() || self.files.may_change_ttl(slice)
     }

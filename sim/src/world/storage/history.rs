@@ -43,6 +43,17 @@ impl<R: SliceReader> SliceReader for Observed<R> {
         may_change
     }
 
+    fn may_change_wanted(
+        &mut self,
+        slice: SliceId,
+        keys: &KeyRange,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        let may_change = self.reader.may_change_wanted(slice, keys, is_wanted);
+        self.usage.has_skipped |= !may_change;
+        may_change
+    }
+
     fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
         self.usage.has_read = true;
         (self.reader.outline(slice)).inspect_err(|_| self.usage.failed_slice = Some(slice))
