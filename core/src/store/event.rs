@@ -35,6 +35,25 @@ pub struct Event {
     pub previous: Option<NodeState>,
 }
 
+/// An [`Event`] whose values are borrowed from its encoding.
+#[derive(Deserialize)]
+pub(super) struct EventRef<'a> {
+    #[serde(borrow)]
+    _start: EventStart<'a>,
+    pub(super) node: NodeStateRef<'a>,
+    pub(super) previous: Option<NodeStateRef<'a>>,
+}
+
+/// The fields of an [`Event`] before its nodes.
+#[derive(Deserialize)]
+pub(super) struct EventStart<'a> {
+    _id: ChangeId,
+    _at: ClusterTime,
+    _action: Action,
+    _audience: Audience,
+    _path: &'a [u8],
+}
+
 #[derive(Deserialize)]
 struct RawEvent {
     id: ChangeId,
@@ -175,6 +194,15 @@ pub struct NodeState {
     pub modified: ChangeId,
     /// Its TTL, if any.
     pub lease: Option<Lease>,
+}
+
+/// A [`NodeState`] whose value is borrowed from its encoding.
+#[derive(Deserialize)]
+pub(super) struct NodeStateRef<'a> {
+    pub(super) value: Option<&'a [u8]>,
+    _created: ChangeId,
+    pub(super) modified: ChangeId,
+    _lease: Option<Lease>,
 }
 
 impl NodeState {

@@ -83,6 +83,15 @@ pub struct KeyRow {
     pub value: Value,
 }
 
+/// A [`KeyRow`] whose value is borrowed from its encoding.
+#[derive(Deserialize)]
+pub(super) struct KeyRowRef<'a> {
+    pub(super) changed: Changed,
+    _version: u64,
+    _lease: Option<u64>,
+    pub(super) value: &'a [u8],
+}
+
 /// The row of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryRow {

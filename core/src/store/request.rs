@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::backlog::BYTES_PER_UNIT;
-use super::event::Event;
+use super::event::{Event, EventRef};
 use super::row::{Row, RowKey};
 use super::tracker::ChangeTracker;
 use crate::ids::{Index, V2Index};
@@ -25,6 +25,16 @@ pub struct CachedResponse {
     pub revision: V2Index,
     /// The resulting event, if any, or the refusal.
     pub outcome: Result<Option<Arc<Event>>, StoreError>,
+}
+
+/// A [`CachedResponse`] whose values are borrowed from its encoding. A refusal is not decoded.
+#[derive(Deserialize)]
+pub(super) struct CachedResponseRef<'a> {
+    _at: Index,
+    _stamp: ClusterTime,
+    _revision: V2Index,
+    #[serde(borrow)]
+    pub(super) outcome: Result<Option<EventRef<'a>>, ()>,
 }
 
 /// A session of numbered requests. It outlives their responses, so that a late retry is refused

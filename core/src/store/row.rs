@@ -27,6 +27,12 @@ use crate::time::ClusterTime;
 /// The version of the encoding of rows. A store of another version is refused.
 pub(super) const FORMAT: u16 = 1;
 
+// The prefixes of the rows that can hold clients' values.
+pub(super) const KEY_PREFIX: u8 = 5;
+pub(super) const OPAQUE_PREFIX: u8 = 9;
+pub(super) const NUMBERED_PREFIX: u8 = 10;
+pub(super) const EVENT_PREFIX: u8 = 13;
+
 /// Identifies a row by its table and its key in that table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowKey {
@@ -85,18 +91,18 @@ impl RowKey {
             2 if key.is_empty() => Self::Settings,
             3 if key.is_empty() => Self::Configuration,
             4 => Self::Member(NodeId(u64_of(key)?)),
-            5 => Self::Key(Value::new(key)),
+            KEY_PREFIX => Self::Key(Value::new(key)),
             6 => Self::Tombstone(Value::new(key)),
             7 => Self::Directory(Value::new(key)),
             8 => Self::Lease(LeaseId(u64_of(key)?)),
-            9 => Self::Opaque(Value::new(key)),
-            10 => {
+            OPAQUE_PREFIX => Self::Opaque(Value::new(key)),
+            NUMBERED_PREFIX => {
                 let (client, sequence) = key.split_at_checked(8)?;
                 Self::Numbered(u64_of(client)?, u64_of(sequence)?)
             }
             11 => Self::Session(u64_of(key)?),
             12 => Self::Slice(change_of(key)?),
-            13 => Self::Event(change_of(key)?),
+            EVENT_PREFIX => Self::Event(change_of(key)?),
             14 if key.is_empty() => Self::Auth,
             15 => Self::User(text_of(key)?),
             16 => Self::Role(text_of(key)?),
@@ -117,17 +123,23 @@ impl RowKey {
             Self::Settings => put(2, &[]),
             Self::Configuration => put(3, &[]),
             Self::Member(node) => put(4, &[&node.0.to_be_bytes()]),
-            Self::Key(key) => put(5, &[key]),
+            Self::Key(key) => put(KEY_PREFIX, &[key]),
             Self::Tombstone(key) => put(6, &[key]),
             Self::Directory(key) => put(7, &[key]),
             Self::Lease(lease) => put(8, &[&lease.0.to_be_bytes()]),
-            Self::Opaque(id) => put(9, &[id]),
+            Self::Opaque(id) => put(OPAQUE_PREFIX, &[id]),
             Self::Numbered(client, sequence) => {
-                put(10, &[&client.to_be_bytes(), &sequence.to_be_bytes()]);
+                put(
+                    NUMBERED_PREFIX,
+                    &[&client.to_be_bytes(), &sequence.to_be_bytes()],
+                );
             }
             Self::Session(client) => put(11, &[&client.to_be_bytes()]),
             Self::Slice(id) => put(12, &[&id.revision.0.to_be_bytes(), &id.sub.to_be_bytes()]),
-            Self::Event(id) => put(13, &[&id.revision.0.to_be_bytes(), &id.sub.to_be_bytes()]),
+            Self::Event(id) => put(
+                EVENT_PREFIX,
+                &[&id.revision.0.to_be_bytes(), &id.sub.to_be_bytes()],
+            ),
             Self::Auth => put(14, &[]),
             Self::User(name) => put(15, &[name.as_bytes()]),
             Self::Role(name) => put(16, &[name.as_bytes()]),

@@ -7,11 +7,11 @@ use std::num::NonZeroUsize;
 use std::sync::{OnceLock, mpsc};
 use std::thread;
 
-use quorate_core::store::{DecodedRow, Loader, Store};
+use quorate_core::store::{DecodedRow, Loader, RowKind, Store};
 
 use crate::rows::{Bytes, TablesError};
 use crate::tables::Tables;
-use crate::values::packed::{Kind, Packed};
+use crate::values::packed::Packed;
 use crate::values::{Reader, Values, is_corruption};
 
 const BATCH_BYTES: usize = 256 << 10;
@@ -48,7 +48,7 @@ pub fn load_with(tables: &Tables, values: &Values) -> Result<Store, String> {
             packed.push((key, row));
             return Ok(());
         }
-        if Kind::of(&key).is_some_and(|kind| tables.can_pack(kind, &row)) {
+        if RowKind::of(&key).is_some_and(|kind| tables.can_pack(kind, &row)) {
             // The row has a large value, which the checkpoint thread can move out later.
             values.note_unpacked_row();
         }
@@ -128,7 +128,9 @@ fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, Stri
             });
             let is_lost = match unpacked {
                 Ok(()) => false,
-                Err(error) if is_corruption(&error) && Kind::of(key) == Some(Kind::Event) => true,
+                Err(error) if is_corruption(&error) && RowKind::of(key) == Some(RowKind::Event) => {
+                    true
+                }
                 Err(error) => return Err(error.to_string()),
             };
             if is_lost {

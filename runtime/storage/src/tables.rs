@@ -8,11 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use quorate_core::store::RowKind;
+
 use crate::disk::Disk;
 use crate::rows::{
     Change, Compaction, MergeKind, RowIterator, RowView, Rows, Stats, TablesError, UNMERGED_MAX,
 };
-use crate::values::packed::Kind;
+use crate::values::packed::can_pack;
 use crate::values::{Values, Writer};
 
 /// Open tables. Their methods block, so they must not run on an async thread.
@@ -119,7 +121,7 @@ impl Tables {
         let after = Some(after).filter(|it| !it.is_empty());
         for row in self.view().rows_after(after) {
             let (key, row) = row?;
-            if Kind::of(&key).is_some_and(|kind| self.can_pack(kind, &row)) {
+            if RowKind::of(&key).is_some_and(|kind| self.can_pack(kind, &row)) {
                 changes.push((key.to_vec(), Some(row.to_vec())));
             }
             examined += key.len() + row.len();
@@ -134,8 +136,8 @@ impl Tables {
         Ok(last)
     }
 
-    pub(crate) fn can_pack(&self, kind: Kind, row: &[u8]) -> bool {
-        kind.can_pack(row, self.values.disk().limits().value_bytes_min)
+    pub(crate) fn can_pack(&self, kind: RowKind, row: &[u8]) -> bool {
+        can_pack(kind, row, self.values.disk().limits().value_bytes_min)
     }
 
     pub(crate) fn compact(&self) -> Result<(), TablesError> {
@@ -249,13 +251,13 @@ impl<I: Iterator<Item = Change>> Iterator for Packer<'_, I> {
             }
             return None;
         };
-        if let Some(kind) = Kind::of(&key) {
+        if let Some(kind) = RowKind::of(&key) {
             let bytes_min = self.values.disk().limits().value_bytes_min;
             if let Some(writer) = &mut self.writer {
                 row = row.map(|row| writer.pack(kind, row));
             } else if row
                 .as_ref()
-                .is_some_and(|row| kind.can_pack(row, bytes_min))
+                .is_some_and(|row| can_pack(kind, row, bytes_min))
             {
                 // Have the row packed later, once value files are allowed.
                 self.values.note_unpacked_row();

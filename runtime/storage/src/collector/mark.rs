@@ -11,7 +11,7 @@ use std::io;
 use std::sync::Arc;
 
 use quorate_core::space::Collection;
-use quorate_core::store::{RowKey, SliceId};
+use quorate_core::store::{RowKey, RowKind, SliceId};
 use quorate_core::wal::WalError;
 
 use super::repair::Repair;
@@ -22,7 +22,7 @@ use crate::rows::RowIterator;
 use crate::snapshot::SnapshotSource;
 use crate::snapshot::source::Sent;
 use crate::tables::View;
-use crate::values::packed::{Kind, Packed};
+use crate::values::packed::Packed;
 use crate::values::{Location, Reader, ValueRef, Values, is_corruption};
 
 /// The live values that are not young, by file number, once for each reference to them.
@@ -154,10 +154,10 @@ impl Marker {
                 return Ok(false);
             };
             let (key, row) = row.map_err(|error| error.what)?;
-            let (kind, packed) = (Kind::of(&key), Packed::of_row(&key, &row));
+            let (kind, packed) = (RowKind::of(&key), Packed::of_row(&key, &row));
             // If startup already found events with lost values, a missing value of an event is
             // expected and cannot be repaired. Any other missing value calls for a repair.
-            let is_needed = !(self.plan.has_lost_events && kind == Some(Kind::Event));
+            let is_needed = !(self.plan.has_lost_events && kind == Some(RowKind::Event));
             for reference in packed.iter().flat_map(Packed::references) {
                 let marked = match owner {
                     Owner::Row => self.mark_row_value(reference, is_needed),

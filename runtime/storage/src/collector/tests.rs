@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use quorate_core::snapshot::Framer;
 use quorate_core::store::v3::KeyRange;
-use quorate_core::store::{Operation, Settings, SliceReader, Store};
+use quorate_core::store::{Operation, RowKind, Settings, SliceReader, Store};
 use quorate_core::wal;
 
 use super::*;
@@ -17,7 +17,6 @@ use crate::rows::Compaction;
 use crate::snapshot::{FrameReader, SnapshotSource, Summary};
 use crate::testing::{Corruption, DiskSpace, Scratch, apply, files_below, put};
 use crate::values;
-use crate::values::packed::Kind;
 
 const VALUE_BYTES: u64 = 2000;
 
@@ -264,7 +263,7 @@ fn a_value_that_is_referenced_again_during_a_collection_stays() {
     let values = Arc::clone(member.tables.values());
     let mut writer = Writer::new(&values);
     for (key, row) in changes.encode() {
-        if let (Some(kind), Some(row)) = (Kind::of(&key), row) {
+        if let (Some(kind), Some(row)) = (RowKind::of(&key), row) {
             writer.pack(kind, row);
         }
     }

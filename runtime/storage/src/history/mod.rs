@@ -22,7 +22,9 @@ use arc_swap::ArcSwap;
 use cache::Cache;
 pub use key_scan::KeyScan;
 use postcard::experimental::serialized_size;
-use quorate_core::store::{ClosedSlice, Event, Outline, Row, RowKey, SliceId, SliceInfo, SliceSum};
+use quorate_core::store::{
+    ClosedSlice, Event, Outline, Row, RowKey, RowKind, SliceId, SliceInfo, SliceSum,
+};
 use quorate_core::wal::slice::SliceRecords;
 use quorate_core::wal::{FileError, Files, WalError, slice};
 pub use reader::{read, read_for};
@@ -34,7 +36,7 @@ use crate::error::{StartError, is_unreadable};
 use crate::files::Directory;
 use crate::layout::{INCOMING, wal_error};
 use crate::sync::lock;
-use crate::values::packed::{Kind, Packed};
+use crate::values::packed::Packed;
 use crate::values::{Reader, ValueRef, Values, Writer};
 
 /// Starts the first record of a packed slice. No event starts like this, packed or not.
@@ -173,7 +175,7 @@ pub fn write(
         let record = header.take().unwrap_or_else(|| {
             let row = Row::Event(Arc::clone(&closed.events[position - header_records])).encode();
             match &mut writer {
-                Some(writer) => writer.pack(Kind::Event, row),
+                Some(writer) => writer.pack(RowKind::Event, row),
                 None => row,
             }
         });

@@ -12,108 +12,36 @@
 use std::io;
 
 use postcard::experimental::serialized_size;
-use quorate_core::store::{Action, Audience, Changed, Lease};
-use quorate_core::{ChangeId, ClusterTime};
-use serde::Deserialize;
+use quorate_core::store::{RowKind, RowValue};
 
 use super::ValueRef;
 
 const MARKER: [u8; 2] = [0x80, 0];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Key,
-    Response,
-    Event,
+/// Whether [`pack`] would change `row`.
+pub(crate) fn can_pack(kind: RowKind, row: &[u8], bytes_min: usize) -> bool {
+    large_values(kind, row, bytes_min).next().is_some()
 }
 
-impl Kind {
-    /// The kind of the row with the encoded `key`. See `RowKey` for the prefixes.
-    pub(crate) fn of(key: &[u8]) -> Option<Self> {
-        match key.first()? {
-            5 => Some(Self::Key),
-            9 | 10 => Some(Self::Response),
-            13 => Some(Self::Event),
-            _ => None,
-        }
-    }
-
-    /// Whether [`pack`] would change `row`.
-    pub(crate) fn can_pack(self, row: &[u8], bytes_min: usize) -> bool {
-        self.large_values(row, bytes_min).next().is_some()
-    }
-
-    /// The large values of an unpacked row, in order, each with the v2 index of its write.
-    fn large_values(self, row: &[u8], bytes_min: usize) -> impl Iterator<Item = (u64, &[u8])> {
-        let is_candidate = row.len() >= bytes_min && !row.starts_with(&MARKER);
-        let values = is_candidate.then(|| self.values(row)).flatten();
-        // Reserved rows in the key table have v2 index 0, which does not identify one write. They
-        // are not packed.
-        (values.into_iter().flatten().flatten())
-            .map(|(modified, value)| (modified.revision.0, value))
-            .filter(move |(index, value)| *index > 0 && value.len() >= bytes_min)
-    }
-
-    /// The row's value and, for an event, the key's previous value. `None` if the row has no event
-    /// or key that can be decoded.
-    fn values(self, row: &[u8]) -> Option<[Option<Written<'_>>; 2]> {
-        let event: EventView<'_> = match self {
-            Self::Key => {
-                let (changed, _, _, value): KeyView<'_> = prefix(row)?;
-                return Some([Some((changed.modified(), value)), None]);
-            }
-            Self::Response => {
-                let (_, _, _, result): ResponseView<'_> = prefix(row)?;
-                result.ok().flatten()?
-            }
-            Self::Event => prefix(row)?,
-        };
-        let (.., current, previous) = event;
-        let nodes = [Some(current), previous];
-        Some(nodes.map(|node| node.and_then(|(value, _, modified, _)| Some((modified, value?)))))
-    }
-}
-
-type Written<'a> = (ChangeId, &'a [u8]);
-
-// These tuples decode like the leading fields of core's `KeyRow`, `NodeState`, `Event` and
-// `CachedResponse`. They borrow from the row, which tells `pack` where in it each value lies.
-type KeyView<'a> = (Changed, u64, Option<u64>, &'a [u8]);
-type NodeView<'a> = (Option<&'a [u8]>, ChangeId, ChangeId, Option<Lease>);
-type EventView<'a> = (
-    ChangeId,
-    ClusterTime,
-    Action,
-    Audience,
-    &'a [u8],
-    NodeView<'a>,
-    Option<NodeView<'a>>,
-);
-/// An event up to the length of its value.
-type EventStart<'a> = (
-    ChangeId,
-    ClusterTime,
-    Action,
-    Audience,
-    &'a [u8],
-    Option<usize>,
-);
-type ResponseView<'a> = (u64, ClusterTime, u64, Result<Option<EventView<'a>>, ()>);
-
-fn prefix<'a, T: Deserialize<'a>>(row: &'a [u8]) -> Option<T> {
-    postcard::take_from_bytes(row).ok().map(|(view, _)| view)
+/// The large values of an unpacked row, in order.
+fn large_values(kind: RowKind, row: &[u8], bytes_min: usize) -> impl Iterator<Item = RowValue<'_>> {
+    let is_candidate = row.len() >= bytes_min && !row.starts_with(&MARKER);
+    let values = is_candidate.then(|| kind.values(row)).into_iter().flatten();
+    // The v2 index 0 of a reserved row does not identify one write, so such rows are not packed.
+    values.filter(move |it| it.written.0 > 0 && it.bytes.len() >= bytes_min)
 }
 
 /// Packs `row`, and passes each of its large values to `store`. Returns `None` if it has none.
 pub(super) fn pack(
-    kind: Kind,
+    kind: RowKind,
     row: &[u8],
     bytes_min: usize,
     mut store: impl FnMut(ValueRef, &[u8]),
 ) -> Option<Vec<u8>> {
     let (mut references, mut rest, mut copied) = (Vec::new(), Vec::new(), 0);
-    for (index, value) in kind.large_values(row, bytes_min) {
-        let reference = ValueRef::new(index, value)?;
+    for found in large_values(kind, row, bytes_min) {
+        let value = found.bytes;
+        let reference = ValueRef::new(found.written.0, value)?;
         store(reference, value);
         // The value is borrowed from the row.
         let start = value.as_ptr().addr() - row.as_ptr().addr();
@@ -137,8 +65,9 @@ pub(crate) struct Packed<'a> {
 }
 
 impl<'a> Packed<'a> {
-    /// Parses a stored row of any [`Kind`]. Returns `None` if it is not packed, or malformed. The
-    /// caller then treats a malformed row as unpacked, and it fails to decode or to match its hash.
+    /// Parses a stored row of any [`RowKind`]. Returns `None` if it is not packed, or malformed.
+    /// The caller then treats a malformed row as unpacked, and it fails to decode or to match its
+    /// hash.
     pub(crate) fn parse(row: &'a [u8]) -> Option<Self> {
         let (references, rest): (Vec<(usize, ValueRef)>, _) =
             postcard::take_from_bytes(row.strip_prefix(&MARKER)?).ok()?;
@@ -150,7 +79,7 @@ impl<'a> Packed<'a> {
     }
 
     pub(crate) fn of_row(key: &[u8], row: &'a [u8]) -> Option<Self> {
-        Kind::of(key).and_then(|_| Self::parse(row))
+        RowKind::of(key).and_then(|_| Self::parse(row))
     }
 
     pub(crate) fn references(&self) -> impl ExactSizeIterator<Item = ValueRef> {
@@ -166,8 +95,7 @@ impl<'a> Packed<'a> {
     pub(crate) fn event_references(&self) -> impl Iterator<Item = (ValueRef, bool)> {
         // With its values cut out, the event decodes only up to the length of the new value. A
         // reference at that position is the new value's, and any other is the previous value's.
-        let start = postcard::take_from_bytes::<EventStart<'_>>(self.rest).ok();
-        let value_at = start.map(|(_, after)| self.rest.len() - after.len());
+        let value_at = RowKind::event_value_offset(self.rest);
         let references = self.references.iter();
         references.map(move |(position, reference)| (*reference, Some(*position) != value_at))
     }

@@ -8,9 +8,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_core::store::Event;
+use quorate_core::store::{Event, RowKind};
 
-use super::packed::{Kind, pack};
+use super::packed::pack;
 use super::{ValueId, ValueRef, Values, file};
 use crate::disk::{Disk, File, Mode};
 
@@ -53,7 +53,7 @@ impl Writer {
     }
 
     /// Returns `row` with references in place of its large values, and adds those that are new.
-    pub(crate) fn pack(&mut self, kind: Kind, row: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn pack(&mut self, kind: RowKind, row: Vec<u8>) -> Vec<u8> {
         let bytes_min = self.values.disk.limits().value_bytes_min;
         let packed = pack(kind, &row, bytes_min, |it, value| self.add(it, value));
         packed.unwrap_or(row)
