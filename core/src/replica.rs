@@ -32,6 +32,7 @@ mod requests;
 mod shutdown;
 mod snapshot;
 mod v3;
+mod withdrawal;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -127,6 +128,7 @@ pub struct Replica {
     schedule: Schedule,
     purger: Purger,
     closer: lost_slice::SliceCloser,
+    withdrawal: withdrawal::Withdrawal,
     received_snapshot: Option<Box<Store>>,
     checkpointed: LogId,
     trimmed: Index,
@@ -223,6 +225,7 @@ impl Replica {
             schedule: Schedule::new(&config, now),
             purger: Purger::default(),
             closer: lost_slice::SliceCloser::default(),
+            withdrawal: withdrawal::Withdrawal::default(),
             watches: Watches::new(
                 config.watches_max,
                 config.watch_scan_max,
@@ -286,7 +289,7 @@ impl Replica {
                 self.record_backlog();
                 self.pause_after_backlog(had_backlog);
             }
-            Input::Receive { .. } if self.has_lost_directory() => {}
+            Input::Receive { .. } if self.has_withdrawn() => {}
             Input::Receive {
                 from,
                 message: PeerMessage::Raft(message),
@@ -376,7 +379,9 @@ impl Replica {
             Input::CheckpointNow => self.schedule.expedite(),
             Input::CheckpointCorrupt => self.schedule.repeat(now),
             Input::LogCorrupt => self.purger.is_log_corrupt = true,
-            Input::DirectoryLost => self.on_directory_lost(now),
+            Input::DirectoryLost => self.withdraw(now, withdrawal::Loss::DataDirectory),
+            Input::LogLost => self.withdraw(now, withdrawal::Loss::Log),
+            Input::DirectoryReturned => self.rejoin(now),
             Input::CheckpointAwaitsSpace => self.schedule.on_awaiting_space(),
             Input::DiskPressure(is_short) => self.on_disk_pressure(is_short),
             Input::Unreachable { peer } => self.on_unreachable(peer),
@@ -608,7 +613,10 @@ impl Replica {
 
     fn on_raft(&mut self, now: Instant, output: RaftOutput) -> Option<Output> {
         match output {
-            RaftOutput::Persist(_) | RaftOutput::Send { .. } if self.has_lost_directory() => {}
+            RaftOutput::Persist(write) if self.has_withdrawn() => {
+                self.withdrawal.withheld = Some(write);
+            }
+            RaftOutput::Send { .. } if self.has_withdrawn() => {}
             RaftOutput::Persist(write) => return Some(Output::Persist(write)),
             RaftOutput::Send { to, message } => {
                 return Some(Output::Send {
@@ -816,6 +824,7 @@ impl Replica {
         self.v3.views.trim(now, &self.store);
         self.advance_purge(now);
         self.close_lost_slice(now);
+        self.save_without_log();
         self.expiry
             .remove_finished_holds(self.raft.cluster_time(now));
         if self.expiry_deadline().is_some_and(|at| at <= now) {
@@ -859,8 +868,8 @@ impl Replica {
 
     /// A removed member creates no files, because an installer may already be emptying its
     /// directory.
-    const fn may_create_files(&self) -> bool {
-        !self.is_removed() && !self.has_lost_directory()
+    fn may_create_files(&self) -> bool {
+        !self.is_removed() && !self.loss_prevents_checkpoint()
     }
 
     fn checkpoint_if_due(&mut self, now: Instant) -> Option<Output> {

@@ -57,10 +57,19 @@ impl Raft {
         self.retire(now);
     }
 
-    /// Stops leading or following at once, and never campaigns again.
+    /// Stops leading or following at once, and does not campaign before [`Self::rejoin`].
     pub(crate) fn withdraw(&mut self, now: Instant) {
         self.become_follower(now, self.hard_state.term);
         self.stopping = true;
+    }
+
+    /// Ends a withdrawal. As at a start, a sole voter campaigns at once.
+    pub(crate) fn rejoin(&mut self, now: Instant) {
+        self.stopping = false;
+        self.arm_election(now);
+        if self.is_promotable() && self.is_quorum_alone() {
+            self.pre_campaign(now);
+        }
     }
 
     /// Whether shutdown has nothing left to wait for: no leadership transfer is in progress, and

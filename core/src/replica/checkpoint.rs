@@ -71,6 +71,10 @@ impl Schedule {
         self.is_expedited = true;
     }
 
+    pub(super) fn postpone(&mut self, until: Instant) {
+        self.not_before = self.not_before.max(until);
+    }
+
     /// Makes a checkpoint due at once, even if nothing has changed since the last one.
     pub(super) fn repeat(&mut self, now: Instant) {
         self.changed_at.get_or_insert(now);

@@ -105,7 +105,6 @@ pub(super) struct Fitness {
     target: Option<(Index, Instant)>,
     is_behind: bool,
     is_corrupt: bool,
-    is_directory_lost: bool,
     leader_expected: Option<Instant>,
     awaits_leader: bool,
     leaderless: BTreeMap<NodeId, Instant>,
@@ -128,7 +127,7 @@ impl Fitness {
         let since = *self.impaired_since.get_or_insert(now);
         for &failover in Failover::ALL {
             let due = since + unit * wait_units(failover);
-            if now < due && !self.is_corrupt && !self.is_directory_lost {
+            if now < due && !self.is_corrupt && self.current != Some(Impairment::DirectoryLost) {
                 self.escalation = Some(due);
                 return;
             }
@@ -191,18 +190,14 @@ impl Replica {
         self.assess_fitness(now);
     }
 
-    /// From now on the member ignores its peers, and sends and writes nothing for Raft. It does not
-    /// transfer leadership, because its deleted log would count toward commits meanwhile.
-    pub(super) fn on_directory_lost(&mut self, now: Instant) {
-        self.fitness.is_directory_lost = true;
-        self.raft.withdraw(now);
+    /// Assesses a member anew whose withdrawal has ended, and gives it time to find a leader.
+    pub(super) fn reset_fitness(&mut self, now: Instant) {
+        self.fitness = Fitness {
+            is_corrupt: self.fitness.is_corrupt,
+            ..Fitness::default()
+        };
+        self.outbox.push_back(Output::Impairment(None));
         self.assess_fitness(now);
-        self.drop_proposals();
-        self.drop_received_snapshot();
-    }
-
-    pub(super) const fn has_lost_directory(&self) -> bool {
-        self.fitness.is_directory_lost
     }
 
     fn timeout(&self) -> Duration {
@@ -225,7 +220,7 @@ impl Replica {
 
     pub(super) fn assess_fitness(&mut self, now: Instant) {
         (self.fitness.awaits_leader, self.fitness.escalation) = (false, None);
-        if !(self.policy.steps_aside || self.has_lost_directory()) || self.stopping {
+        if !(self.policy.steps_aside || self.has_withdrawn()) || self.stopping {
             return;
         }
         let unit = self.timeout();
@@ -234,9 +229,7 @@ impl Replica {
             None => self.assess_without_leader(now, unit),
         };
         let corrupt = self.fitness.is_corrupt.then_some(Impairment::Corrupt);
-        let lost = self
-            .has_lost_directory()
-            .then_some(Impairment::DirectoryLost);
+        let lost = self.has_withdrawn().then_some(Impairment::DirectoryLost);
         let before = (self.fitness.current, self.fitness.sent_away);
         self.fitness.current = corrupt.or(lost).or(impairment);
         self.fitness.escalate(now, unit);

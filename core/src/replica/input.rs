@@ -289,14 +289,22 @@ pub enum Input {
     /// [`Output::PurgeLog`](super::Output::PurgeLog) whose index is zero.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     LogCorrupt,
-    /// The data directory or the WAL's directory was emptied, deleted or replaced. The member
-    /// [withdraws](super::Impairment::DirectoryLost) from the cluster until its process ends.
+    /// The data directory was emptied, deleted, moved or replaced. The member
+    /// [withdraws](super::Impairment::DirectoryLost) from the cluster, and creates no files.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DirectoryLost,
     /// A snapshot could not be read from this member's disk, or its receiver found it corrupt. If
     /// that happens again before one is delivered, a leader transfers leadership.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     SnapshotUnreadable,
+    /// Like [`DirectoryLost`](Self::DirectoryLost), but only the WAL's directory is lost. The
+    /// member writes a checkpoint, since its memory may have the only copy of the latest writes.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    LogLost,
+    /// The very same files are back in both directories, so the member rejoins the cluster. The
+    /// write in flight, if any, is still completed.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    DirectoryReturned,
 }
 
 impl Input {

@@ -193,8 +193,8 @@ impl Replica {
         }
     }
 
-    const fn may_purge(&self) -> bool {
-        !self.stopping && self.may_create_files()
+    fn may_purge(&self) -> bool {
+        !self.stopping && !self.has_withdrawn() && self.may_create_files()
     }
 
     fn is_logged(&self, index: Index) -> bool {

@@ -70,7 +70,7 @@ impl Replica {
             && !self.store.is_mid_entry()
             && self.drain_until.is_none()
             && self.requests.proposals() == 0
-            && (self.raft.is_settled() || self.has_lost_directory())
+            && (self.raft.is_settled() || self.has_withdrawn())
             && !self.schedule.in_flight()
             && needs_no_checkpoint
     }

@@ -27,7 +27,7 @@ impl Replica {
     pub(super) fn on_snapshot(&mut self, store: Box<Store>) {
         self.drop_received_snapshot();
         self.received_snapshot = Some(store);
-        if self.stopping || self.has_lost_directory() {
+        if self.stopping || self.has_withdrawn() {
             self.drop_received_snapshot();
         }
     }

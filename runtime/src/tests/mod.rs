@@ -8,6 +8,7 @@ mod membership;
 mod space;
 mod v3;
 mod wal_dir;
+mod withdrawal;
 
 use std::collections::BTreeMap;
 use std::path::Path as FilePath;

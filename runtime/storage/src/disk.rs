@@ -1,5 +1,6 @@
 //! The file system interface that all storage code uses, and that code's tunable [`Limits`].
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io::{self, ErrorKind};
 use std::ops::{Deref, Range};
@@ -206,7 +207,7 @@ impl Default for Limits {
 
 /// A handle to a file system, with the limits for working on it.
 ///
-/// Once the data directory is lost, the handle refuses all changes. They would leave parts of a
+/// While the data directory is lost, the handle refuses all changes. They would leave parts of a
 /// member in an emptied directory, or corrupt the one that has taken its place.
 #[derive(Clone, Debug)]
 pub struct Disk(Arc<Handle>);
@@ -215,8 +216,8 @@ pub struct Disk(Arc<Handle>);
 struct Handle {
     files: Box<dyn FileSystem>,
     limits: Limits,
-    /// Open files that the member never replaces by itself, with their paths.
-    anchors: Mutex<Vec<(PathBuf, Box<dyn File>)>>,
+    /// Open files that the member seldom replaces by itself, by their paths.
+    anchors: Mutex<BTreeMap<PathBuf, Box<dyn File>>>,
     is_lost: AtomicBool,
 }
 
@@ -244,17 +245,35 @@ impl Disk {
         *lock(&self.0.anchors) = anchors;
     }
 
-    /// Whether the data directory or the log's was emptied, deleted or replaced. That is final.
+    /// If `path` is an anchor, adopts the file that the member has just put there.
+    pub(crate) fn renew_anchor(&self, path: &Path) {
+        if let Some(anchor) = lock(&self.0.anchors).get_mut(path)
+            && let Ok(file) = self.0.files.open(path, Mode::Read)
+        {
+            *anchor = file;
+        }
+    }
+
+    /// Whether the data directory was emptied, deleted, moved or replaced. That holds until
+    /// [`end_loss`](Self::end_loss), so that the WAL's worker learns what any thread has seen.
     pub(crate) fn is_lost(&self) -> bool {
-        let anchors = lock(&self.0.anchors);
-        if !anchors.is_empty() && anchors.iter().all(|(path, it)| is_displaced(&**it, path)) {
-            self.set_lost();
+        if self.are_anchors_displaced() {
+            self.0.is_lost.store(true, Ordering::Relaxed);
         }
         self.0.is_lost.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_lost(&self) {
-        self.0.is_lost.store(true, Ordering::Relaxed);
+    /// Allows changes again, if an anchor is back in its place.
+    pub(crate) fn end_loss(&self) {
+        let anchors = lock(&self.0.anchors);
+        if anchors.iter().any(|(path, it)| is_in_place(&**it, path)) {
+            self.0.is_lost.store(false, Ordering::Relaxed);
+        }
+    }
+
+    fn are_anchors_displaced(&self) -> bool {
+        let anchors = lock(&self.0.anchors);
+        !anchors.is_empty() && anchors.iter().all(|(path, it)| is_displaced(&**it, path))
     }
 
     /// The file system, unless the data directory is lost.
@@ -270,7 +289,12 @@ impl Disk {
         if mode != Mode::Read {
             self.writable()?;
         }
-        self.0.files.open(path, mode)
+        let opened = self.0.files.open(path, mode);
+        if opened.is_err() {
+            // The file must not count as deleted, since it may return with its directory.
+            self.writable()?;
+        }
+        opened
     }
 
     pub(crate) fn make_directory(&self, path: &Path) -> io::Result<()> {
@@ -352,6 +376,11 @@ pub(crate) fn is_displaced(file: &dyn File, path: &Path) -> bool {
     let is_gone =
         |it: io::Error| matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory);
     file.is_at(path).map_or_else(is_gone, |is_there| !is_there)
+}
+
+/// Whether `path` is known to name an open file.
+pub(crate) fn is_in_place(file: &dyn File, path: &Path) -> bool {
+    file.is_at(path).unwrap_or(false)
 }
 
 pub(crate) fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {

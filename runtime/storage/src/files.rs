@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use quorate_core::wal::{FileError, Files};
 use tracing::warn;
 
-use crate::disk::{Disk, File, Mode, Volume, is_displaced};
+use crate::disk::{Disk, File, Mode, Volume, is_displaced, is_in_place};
 use crate::error::is_full;
 use crate::prefill::{Prefill, write_zeros};
 
@@ -59,11 +59,17 @@ impl Directory {
         &self.disk
     }
 
-    /// Opens the files whose names start with `prefix`. They can then be read and written even if
-    /// they are deleted, or if the process has run out of descriptors.
-    pub(crate) fn open_all(&mut self, prefix: &str) {
+    /// Opens the files of the WAL. They can then be read and written even if they are deleted, or
+    /// if the process has run out of descriptors.
+    pub(crate) fn open_log_files(&mut self) {
+        // Nothing would repair another file, such as an operator's `wal.segments.bak`.
+        let is_own =
+            |suffix: &str| matches!(suffix, "segments" | "seals") || suffix.parse::<u64>().is_ok();
         let names = self.list().unwrap_or_default();
-        for name in names.iter().filter(|name| name.starts_with(prefix)) {
+        for name in names
+            .iter()
+            .filter(|it| it.strip_prefix("wal.").is_some_and(is_own))
+        {
             // The file's first use repeats this, and reports the error.
             let _ = self.file(name);
         }
@@ -76,6 +82,12 @@ impl Directory {
     /// Whether that has happened to all open files.
     pub(crate) fn is_lost(&self) -> bool {
         self.open.keys().all(|name| self.is_displaced(name))
+    }
+
+    /// Whether all open files are known to be in their places.
+    pub(crate) fn is_in_place(&self) -> bool {
+        let mut open = self.open.iter();
+        open.all(|(name, it)| is_in_place(&**it, &self.path.join(name)))
     }
 
     fn is_displaced(&self, name: &str) -> bool {

@@ -98,6 +98,17 @@ impl Layout {
         *lock(&self.copies) = names.into_iter().filter_map(copy).collect();
     }
 
+    /// Whether a lost directory has all its entries again. While they are moved back one by one, a
+    /// repair of the missing ones would collide with them.
+    pub(crate) fn is_complete(&self) -> bool {
+        let exists = |name: &str| matches!(self.has(name), Ok(true));
+        lock(&self.copies).keys().all(|name| exists(name))
+            && exists(HISTORY)
+            && self
+                .generation()
+                .is_ok_and(|it| exists(&format!("{TABLES}{it}")))
+    }
+
     /// Finds a small file that is corrupt or missing, or a missing directory of history. With
     /// `is_uncached`, the files are read from the disk.
     pub(crate) fn find_corrupt(&self, is_uncached: bool) -> Option<String> {
@@ -275,7 +286,9 @@ impl Layout {
     }
 
     fn store_body(&self, name: &str, body: &[u8]) -> Result<(), StartError> {
-        metadata_file::store(&mut self.root(), name, body).map_err(|e| wal_error(&self.path, e))
+        metadata_file::store(&mut self.root(), name, body).map_err(|e| wal_error(&self.path, e))?;
+        self.disk.renew_anchor(&self.path.join(name));
+        Ok(())
     }
 
     /// The data directory's own files.

@@ -28,6 +28,8 @@ use crate::values::Values;
 pub struct OpenFiles {
     /// The WAL.
     pub log: Wal<Directory>,
+    /// The limits with which it was opened.
+    pub log_limits: WalLimits,
     /// The last checkpoint.
     pub tables: Tables,
     /// The generation of `tables`.
@@ -156,6 +158,7 @@ fn try_recover(
     };
     let files = OpenFiles {
         log,
+        log_limits: limits,
         tables,
         generation,
         lost_slices,

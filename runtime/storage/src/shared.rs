@@ -22,8 +22,9 @@ use crate::sync::lock;
 use crate::tables::Tables;
 
 const REPAIRING: &str = "do not restart this member until it has repaired that from memory";
-const RESCUE: &str = "this member no longer takes writes or votes; run `quoratectl snapshot save \
-                      --allow-stale` against it before it stops";
+const RESCUE: &str = "this member takes no writes and does not vote until the same files are back; \
+                      if they are gone, run `quoratectl snapshot save --allow-stale` against it \
+                      before it stops";
 
 /// A request to the WAL thread.
 #[derive(Debug)]
@@ -43,6 +44,8 @@ pub enum LogMail {
     CheckpointOutOfSpace,
     /// A checkpoint has succeeded since then.
     CheckpointSucceeded,
+    /// A lost directory is back, so the work that has waited can continue.
+    Resume,
 }
 
 /// A request to the checkpoint thread.
@@ -99,7 +102,7 @@ pub struct Links {
 /// What can be corrupt, besides value files and slices, which keep their own records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Part {
-    /// The whole data directory or the log's, which cannot be repaired.
+    /// The whole data directory or the log's, which only an operator can put back.
     Directory,
     Log,
     Tables,
@@ -211,6 +214,9 @@ impl Shared {
     pub(crate) fn note_corruption(&self, part: Part, what: &dyn fmt::Display) {
         let advice = if part == Part::Directory {
             RESCUE
+        } else if self.layout.disk().is_lost() {
+            // That explains it. The scrub looks again if the directory returns.
+            return;
         } else {
             REPAIRING
         };
@@ -232,6 +238,12 @@ impl Shared {
             );
             self.metrics().files.repairs.inc();
         }
+        self.publish_corruption();
+    }
+
+    pub(crate) fn note_directory_returned(&self) {
+        lock(&self.corrupt).remove(&Part::Directory);
+        info!("the same files are back; this member takes writes and votes again");
         self.publish_corruption();
     }
 

@@ -51,7 +51,13 @@ impl Workers {
         let incoming = Arc::new(incoming);
         shared.metrics().files.lost_slices.inc_by(files.lost_slices);
         Self {
-            log: WalWriter::new(files.log, shared, &incoming, policies.space.reserve_bytes),
+            log: WalWriter::new(
+                files.log,
+                files.log_limits,
+                shared,
+                &incoming,
+                policies.space.reserve_bytes,
+            ),
             checkpoints: Checkpointer::new(
                 files.tables,
                 directory,

@@ -116,10 +116,11 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
             "member",
             format!("the data directory or the log of {name} was deleted or replaced"),
             Advice::RestartOrReplace.with(if survey.has_majority() {
-                format!("run `quoratectl member replace {id}`")
+                format!("if it was moved, put it back; else run `quoratectl member replace {id}`")
             } else {
-                "its data is only in its memory, so do not stop it before `quoratectl snapshot \
-                 save --allow-stale` against it has succeeded; then restore that snapshot"
+                "if it was moved, put it back; else its data may be only in its memory, so do not \
+                 stop it before `quoratectl snapshot save --allow-stale` against it has succeeded; \
+                 then restore that snapshot"
                     .to_owned()
             }),
         ),

@@ -140,6 +140,10 @@ struct State {
     compacts_at: usize,
 }
 
+/// Files and directories that are away from their paths.
+#[derive(Clone, Debug)]
+pub(crate) struct Moved(Vec<(PathBuf, Inode)>);
+
 /// One node's volume, as one of its processes sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct SimFileSystem {
@@ -345,6 +349,30 @@ impl SimFileSystem {
         }
         // This also makes earlier changes durable, which a file system may do at any time.
         let _ = state.tree.sync_directory(path.parent().unwrap_or(path));
+    }
+
+    /// Takes all entries out of `directory` behind the back of the process, as `mv` does.
+    pub(crate) fn move_away(&self, directory: &Path) -> Moved {
+        let tree = &mut self.lock().tree;
+        let names = tree.list(directory).expect("the directory exists");
+        let take = |(name, _)| {
+            let path = directory.join(name);
+            let inode = tree.find(&path).expect("it was just listed");
+            tree.change(&path, None, None)
+                .expect("its directory exists");
+            (path, inode)
+        };
+        Moved(names.into_iter().map(take).collect())
+    }
+
+    /// Durably puts the same files back.
+    pub(crate) fn move_back(&self, moved: &Moved) {
+        let tree = &mut self.lock().tree;
+        for (path, inode) in &moved.0 {
+            tree.change(path, None, Some(*inode))
+                .and_then(|()| tree.sync_directory(path.parent().unwrap_or(path)))
+                .expect("its directory exists");
+        }
     }
 
     /// A number that grows with each change to a table store.

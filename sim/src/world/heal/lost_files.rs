@@ -1,8 +1,11 @@
 //! Scenario: a running member loses files that it needs for a start (F6).
 //!
 //! If that is one file of its log, its tables or its metadata, it must notice, repair the file from
-//! memory, and then survive a restart. If it is the whole directory, the member must acknowledge
-//! nothing more and create no file, while the others go on without it.
+//! memory, and then survive a restart.
+//!
+//! If it is the whole data directory or the log's, the member must acknowledge nothing more and
+//! create no file there, while the others go on without it. Without a log, it must write a
+//! checkpoint. If the files then return, it must catch up, and survive a restart too.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +16,7 @@ use quorate_core::replica::Impairment;
 use super::{Choice, Cluster};
 use crate::check::{Verdict, ensure};
 use crate::env::clock::Time;
-use crate::env::file_system::FileKind;
+use crate::env::file_system::{FileKind, Moved};
 use crate::marks::CoverageMark;
 use crate::rng::Draw;
 
@@ -33,8 +36,18 @@ enum Phase {
         repairs: u64,
     },
     Restarted,
-    /// The directory is empty. The member's log was durable through this index.
-    Emptied(Index),
+    Emptied(Emptied),
+    Returned,
+}
+
+#[derive(Clone, Debug)]
+struct Emptied {
+    /// The kinds of files that are gone.
+    kinds: &'static [FileKind],
+    /// The member's log was durable through this index.
+    persisted: Index,
+    /// The files, unless they were deleted.
+    moved: Option<Moved>,
 }
 
 impl LostFiles {
@@ -81,20 +94,41 @@ impl LostFiles {
                     cluster.finished || waited <= timeout,
                 );
             }
-            Phase::Emptied(persisted) => {
-                check_emptied(cluster, victim, *persisted)?;
+            Phase::Returned => {
+                let is_healthy = cluster.nodes.have_converged(&voters)
+                    && cluster.nodes.leader_of(&voters).is_some()
+                    && cluster.nodes.replica(victim).impairment().is_none()
+                    && !cluster.storages[victim].is_repairing();
+                if !is_healthy {
+                    return cluster.check_converged("F6", &voters, waited <= timeout);
+                }
+                cluster.mark_if(true, CoverageMark::DirectoryReturned);
+                cluster.suspend_audits(None);
+                cluster.restart(victim);
+                Phase::Restarted
+            }
+            Phase::Emptied(emptied) => {
+                check_emptied(cluster, victim, emptied)?;
                 let others = Vec::from_iter(voters.iter().copied().filter(|&it| it != victim));
                 let replica = cluster.nodes.replica(victim);
                 let has_withdrawn = replica.impairment() == Some(Impairment::DirectoryLost)
                     && replica.raft().leader().is_none();
                 let is_led = cluster.nodes.leader_of(&others).is_some();
-                if waited >= timeout {
-                    let is_right = has_withdrawn && is_led == (voters.len() > 2);
-                    cluster.check_converged("F6", &voters, is_right)?;
-                    cluster.mark_if(true, CoverageMark::DirectoryLost);
-                    cluster.finish();
+                if waited < timeout {
+                    return Ok(());
                 }
-                return Ok(());
+                let is_right = has_withdrawn && is_led == (voters.len() > 2);
+                cluster.check_converged("F6", &voters, is_right)?;
+                if emptied.kinds == [FileKind::Log] {
+                    check_saved(cluster, victim)?;
+                }
+                cluster.mark_if(true, CoverageMark::DirectoryLost);
+                let Some(moved) = &emptied.moved else {
+                    cluster.finish();
+                    return Ok(());
+                };
+                cluster.storages[victim].files.move_back(moved);
+                Phase::Returned
             }
         };
         (self.phase, self.since) = (next, cluster.ctx.now);
@@ -109,12 +143,21 @@ impl LostFiles {
             cluster.send_write_probe(victim);
         }
         let storage = &cluster.storages[victim];
-        if draw.one_in(3) {
-            let files = FileKind::ALL.map(|kind| storage.files.contents(kind));
-            for (path, _) in files.iter().flatten() {
-                storage.files.overwrite(path, None);
+        if draw.percent(50) {
+            let choices: [(&str, &[FileKind]); 2] =
+                [("/", &FileKind::ALL), ("/wal", &[FileKind::Log])];
+            let (directory, kinds) = *draw.pick(&choices);
+            let moved = draw
+                .percent(70)
+                .then(|| storage.files.move_away(directory.as_ref()));
+            for (path, _) in kinds.iter().flat_map(|&kind| storage.files.contents(kind)) {
+                storage.files.overwrite(&path, None);
             }
-            return Phase::Emptied(cluster.nodes.replica(victim).raft().persisted_index());
+            return Phase::Emptied(Emptied {
+                kinds,
+                persisted: cluster.nodes.replica(victim).raft().persisted_index(),
+                moved,
+            });
         }
         let kind = *draw.pick(&[FileKind::Log, FileKind::Tables, FileKind::Metadata]);
         let mut files = storage.files.contents(kind);
@@ -129,10 +172,24 @@ impl LostFiles {
     }
 }
 
-fn check_emptied(cluster: &Cluster<'_>, victim: usize, persisted: Index) -> Verdict {
+/// A member without a log has all its writes in a checkpoint, unless it waits to retry one.
+fn check_saved(cluster: &Cluster<'_>, victim: usize) -> Verdict {
+    let applied = cluster.nodes.replica(victim).store().applied();
+    let saved = cluster.nodes[victim].tables.applied;
+    ensure(
+        saved == applied || !cluster.checks.has_checkpoints(victim),
+        "F6",
+        &[victim],
+        || format!("n{victim} has lost its log at {applied}, but its checkpoint is at {saved}"),
+    )
+}
+
+fn check_emptied(cluster: &Cluster<'_>, victim: usize, emptied: &Emptied) -> Verdict {
+    let persisted = emptied.persisted;
     let now_persisted = cluster.nodes.replica(victim).raft().persisted_index();
-    let files = FileKind::ALL.map(|kind| cluster.storages[victim].files.contents(kind));
-    let file = files.iter().flatten().map(|(path, _)| path).next();
+    let volume = &cluster.storages[victim].files;
+    let mut files = emptied.kinds.iter().flat_map(|&kind| volume.contents(kind));
+    let file = files.next().map(|(path, _)| path);
     ensure(
         now_persisted <= persisted && file.is_none(),
         "F6",

@@ -420,7 +420,10 @@ impl Simulation {
                 return self.auditor().maybe_audit(node_index, 4);
             }
             Input::CheckpointFailed { .. } => node.running_mut().checkpoint = None,
-            Input::CheckpointNow | Input::CheckpointCorrupt | Input::LogCorrupt => {
+            Input::CheckpointNow
+            | Input::CheckpointCorrupt
+            | Input::LogCorrupt
+            | Input::LogLost => {
                 self.checks.allow_early_checkpoint(node_index);
             }
             Input::CheckpointAwaitsSpace => {

@@ -167,6 +167,12 @@ impl Storages {
                 running: None,
             };
             let layout = storage.layout();
+            // The runtime writes these. A member recognizes its directory by them.
+            for name in ["identity", "birth"] {
+                layout
+                    .store(name, &ids[node_index])
+                    .expect("an empty volume has space");
+            }
             let created = layout.create(wal, draw.next_u64());
             (created.and_then(|_| layout.finish_formatting()))
                 .expect("an empty volume takes a member");

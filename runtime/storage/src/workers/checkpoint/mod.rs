@@ -63,6 +63,9 @@ pub struct Checkpointer {
     purge: Option<Purge>,
     defragmentation: Option<Defragmentation>,
     pending_pins: Vec<NodeId>,
+    /// While the data directory is lost, the mail that waits for its return. The member has
+    /// withdrawn, so no more of that arrives.
+    deferred: Option<Vec<CheckpointMail>>,
 }
 
 impl Checkpointer {
@@ -98,6 +101,7 @@ impl Checkpointer {
             purge: None,
             defragmentation: None,
             pending_pins: Vec::new(),
+            deferred: None,
         };
         checkpointer.publish_table_metrics();
         checkpointer
@@ -109,9 +113,13 @@ impl Checkpointer {
     pub fn step(&mut self, now: Instant, batch: &mut Vec<CheckpointMail>) {
         self.reclaimer.now = now;
         if self.shared.layout.disk().is_lost() {
-            return self.refuse_all(batch);
+            return self.suspend(batch);
         }
-        for mail in batch.drain(..) {
+        let deferred = self.deferred.take();
+        if deferred.is_some() {
+            self.resume();
+        }
+        for mail in deferred.into_iter().flatten().chain(batch.drain(..)) {
             match mail {
                 CheckpointMail::Write(changes) => self.checkpoint(*changes),
                 CheckpointMail::PinSnapshot(to) => {
@@ -142,10 +150,11 @@ impl Checkpointer {
     }
 
     /// Stops all work, because the data directory is lost.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "nothing waits for the rest")]
-    fn refuse_all(&mut self, batch: &mut Vec<CheckpointMail>) {
+    fn suspend(&mut self, batch: &mut Vec<CheckpointMail>) {
         self.maintenance.cancel();
+        self.tables.iter().for_each(Tables::close_views);
         self.tables = None;
+        let mut deferred = self.deferred.take().unwrap_or_default();
         for mail in batch.drain(..) {
             match mail {
                 CheckpointMail::Write(it) => {
@@ -155,8 +164,20 @@ impl Checkpointer {
                     let what = "the data directory is lost".to_owned();
                     self.end_defragmentation(request.number, Err(what));
                 }
-                _ => {}
+                CheckpointMail::Free(_) | CheckpointMail::FreeViews(_) => {}
+                CheckpointMail::PinSnapshot(_)
+                | CheckpointMail::Replace(_)
+                | CheckpointMail::Discard(_)
+                | CheckpointMail::Purge(_) => deferred.push(mail),
             }
+        }
+        self.deferred = Some(deferred);
+    }
+
+    fn resume(&mut self) {
+        self.reclaimer.collections.on_change();
+        if let Err(error) = self.tables() {
+            error!(what = error.what, "cannot reopen the tables");
         }
     }
 

@@ -7,6 +7,8 @@
 //! This worker also scrubs the WAL, whose end only it knows, and notices a lost directory. It looks
 //! for that after every sync, so that it acknowledges no write to a directory that is gone.
 
+mod loss;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -14,7 +16,7 @@ use std::time::{Duration, Instant};
 use quorate_core::replica::Input;
 use quorate_core::space::FullDisk;
 use quorate_core::store::Store;
-use quorate_core::wal::{LogPurge, Scrub, Wal, WalError};
+use quorate_core::wal::{LogPurge, Scrub, Wal, WalError, WalLimits};
 use quorate_core::{Index, LogId, Write};
 use tracing::{error, info};
 
@@ -24,6 +26,7 @@ use crate::metrics::gauge;
 use crate::reserve::Reserve;
 use crate::shared::{CheckpointMail, LogMail, Part, Report, Shared};
 use crate::snapshot::Incoming;
+use loss::Loss;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -34,6 +37,7 @@ const SCRUB_STEP_DIVISOR: u64 = 4;
 #[derive(Debug)]
 pub struct WalWriter {
     log: Wal<Directory>,
+    limits: WalLimits,
     shared: Arc<Shared>,
     reserve: Reserve,
     incoming: Arc<Incoming>,
@@ -41,6 +45,12 @@ pub struct WalWriter {
     installed: Option<LogId>,
     /// Writes that are not durable yet. There is more than one batch only while the disk is full.
     waiting: Vec<Write>,
+    /// The requested trim and purge, as in [`LogMail`]. They wait only while a directory is lost.
+    trim_below: Option<Index>,
+    purge: Option<(Index, Index)>,
+    loss: Option<Loss>,
+    /// Whether an operation has failed during a loss, so that the log must be recovered.
+    needs_recovery: bool,
     disk: FullDisk,
     scrub: Option<Scrub>,
     next_check: quorate_core::Instant,
@@ -49,19 +59,25 @@ pub struct WalWriter {
 impl WalWriter {
     pub(super) fn new(
         mut log: Wal<Directory>,
+        limits: WalLimits,
         shared: &Arc<Shared>,
         incoming: &Arc<Incoming>,
         reserve_bytes: u64,
     ) -> Self {
         let layout = &shared.layout;
-        log.files_mut().open_all("wal.");
+        log.files_mut().open_log_files();
         Self {
             log,
+            limits,
             shared: Arc::clone(shared),
             reserve: Reserve::new(layout.reserve(), reserve_bytes, layout.disk().clone()),
             incoming: Arc::clone(incoming),
             installed: None,
             waiting: Vec::new(),
+            trim_below: None,
+            purge: None,
+            loss: None,
+            needs_recovery: false,
             disk: FullDisk::default(),
             scrub: None,
             next_check: quorate_core::Instant::default(),
@@ -97,13 +113,16 @@ impl WalWriter {
     ///
     /// A write or a sync failed. Nothing more may be written or acknowledged.
     pub fn step(&mut self, batch: &mut Vec<LogMail>) -> Result<(), String> {
-        if self.shared.is_corrupt(Part::Directory) {
-            batch.clear();
+        self.take_mail(batch);
+        if self.loss.is_some() {
             return Ok(());
         }
-        match self.handle(batch) {
+        match self.work() {
             // The member keeps running, because its memory may be the only copy of the data.
-            Err(_) if self.has_lost_directory() => Ok(()),
+            Err(_) if self.has_lost_directory() => {
+                self.needs_recovery = true;
+                Ok(())
+            }
             // A sync can fail for lack of space too, which the next start must not run into.
             result => result.inspect_err(|_| self.reserve.release()),
         }
@@ -116,7 +135,8 @@ impl WalWriter {
         }
         // Half, so that a caller that wakes a little early does not skip a turn.
         self.next_check = now + self.shared.layout.disk().limits().check_interval / 2;
-        if self.has_lost_directory() || self.shared.is_corrupt(Part::Log) {
+        self.look_for_returned_files();
+        if self.has_lost_directory() || self.needs_recovery || self.shared.is_corrupt(Part::Log) {
             return;
         }
         if !self.disk.is_full() {
@@ -126,7 +146,9 @@ impl WalWriter {
             Some(file) => Err(WalError::Missing { file }),
             None => self.scrub_piece(),
         };
-        if let Err(error) = verified {
+        if let Err(error) = verified
+            && !self.has_lost_directory()
+        {
             self.on_corruption(&error);
         }
     }
@@ -145,10 +167,18 @@ impl WalWriter {
     ///
     /// The member may not start again.
     pub fn finish(&mut self, checkpoints: &mut Checkpointer, store: &Store) -> Result<(), String> {
-        if self.has_lost_directory() {
+        self.look_for_returned_files();
+        if self.has_lost_directory() && self.loss == Some(Loss::DataDirectory) {
             return Err("its directory was deleted or replaced".to_owned());
         }
         let saved = checkpoints.finish(store)?;
+        if self.loss.is_some() {
+            let applied = store.applied().index;
+            return Err(format!(
+                "its log was deleted or replaced; its data directory has {saved} of its {applied} \
+                 entries, which `quoratectl snapshot save --data-dir` can save"
+            ));
+        }
         if let Some(file) = self.log.files().find_displaced().cloned() {
             self.on_corruption(&WalError::Missing { file });
         }
@@ -196,32 +226,13 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Whether the data directory or the log's is lost. The first such result is reported.
-    fn has_lost_directory(&self) -> bool {
-        let (layout, files) = (&self.shared.layout, self.log.files());
-        let path = if layout.disk().is_lost() {
-            layout.path()
-        } else if files.is_lost() {
-            files.path()
-        } else {
-            return false;
-        };
-        if !self.shared.is_corrupt(Part::Directory) {
-            layout.disk().set_lost();
-            let what = format!("{} was emptied, deleted or replaced", path.display());
-            self.shared.note_corruption(Part::Directory, &what);
-            self.shared.notify(Input::DirectoryLost);
-        }
-        true
-    }
-
-    fn handle(&mut self, batch: &mut Vec<LogMail>) -> Result<(), String> {
-        let (mut trim, mut purge) = (None, None);
+    fn take_mail(&mut self, batch: &mut Vec<LogMail>) {
         for mail in batch.drain(..) {
             match mail {
                 LogMail::Write(write) => self.waiting.push(write),
-                LogMail::Trim(below) => trim = trim.max(Some(below)),
-                LogMail::Purge { index, below } => purge = Some((index, below)),
+                LogMail::Trim(below) => self.trim_below = self.trim_below.max(Some(below)),
+                LogMail::Purge { index, below } => self.purge = Some((index, below)),
+                LogMail::Resume => {}
                 LogMail::CheckpointOutOfSpace => {
                     self.disk.set_checkpoint_waiting(true);
                     self.enter_full_disk_mode();
@@ -229,16 +240,28 @@ impl WalWriter {
                 LogMail::CheckpointSucceeded => self.disk.set_checkpoint_waiting(false),
             }
         }
-        // Both create files, which would hide that the directory was emptied.
-        if (trim.is_some() || purge.is_some()) && self.has_lost_directory() {
+    }
+
+    fn work(&mut self) -> Result<(), String> {
+        // These create files, which would hide that the directory was emptied.
+        let creates_files =
+            self.needs_recovery || self.trim_below.is_some() || self.purge.is_some();
+        if creates_files && self.has_lost_directory() {
             return Ok(());
         }
+        if self.needs_recovery {
+            self.recover_log()?;
+        }
         // Trim first, because that may free the space that the writes need.
-        if let Some(below) = trim {
+        if let Some(below) = self.trim_below {
             self.trim(below)?;
+            self.trim_below = None;
         }
         self.write()?;
-        if let Some((index, below)) = purge {
+        if self.loss.is_some() {
+            return Ok(());
+        }
+        if let Some((index, below)) = self.purge {
             self.purge(index, below)?;
         }
         self.try_recover_from_full_disk()
@@ -327,6 +350,7 @@ impl WalWriter {
         if result == LogPurge::Done {
             self.shared.note_repair(Part::Log);
         }
+        self.purge = None;
         self.shared.notify(Input::LogPurged { index, result });
         let metrics = &self.shared.metrics().log;
         metrics.disk_bytes.set(gauge(self.log.disk_bytes()));
