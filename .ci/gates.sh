@@ -389,7 +389,7 @@ gate_file_faults_full() {
 gate_corruption() {
     need_server
     isolate
-    local deleted='^(table|active segment|identity): delete, (running|stopping)'
+    local deleted='^(table|active segment|identity): (delete|truncate), (running|stopping)'
     timeout 1200 server/tests/faults/corruption.py "$quorate" \
         "$deleted|value: flip, (stopped|purged)|emptied|lagging"
 }

@@ -7,6 +7,7 @@ use quorate_core::EndReason;
 
 use super::directory::refusal;
 use super::*;
+use quorate_storage::disk::{Disk, Limits, unless_missing};
 use quorate_storage::testing::{Corruption, files_below};
 
 const SAMPLED: u64 = 24;
@@ -230,6 +231,58 @@ async fn a_stop_repairs_deleted_files_or_fails() {
             running.kill().await;
         }
     }
+}
+
+#[tokio::test]
+async fn a_stop_repairs_truncated_files() {
+    for name in ["wal", "tables.1/values", "tables.1/keyspaces/1/tables"] {
+        let scratch = Scratch::new();
+        let (node, running) = open_with_a_stored_value(&scratch, &DiskSpace::default()).await;
+        let directory = scratch.path().join(name);
+        for file in files_below(&directory) {
+            // A compaction may have deleted it since.
+            let file = fs::File::options().write(true).open(directory.join(file));
+            if let Some(file) = unless_missing(file).expect("writable") {
+                file.set_len(10).expect("truncated");
+            }
+        }
+        write(&node, "/later", "acknowledged").await;
+        let expected = contents(&node).await;
+        running.stop().await.expect("a clean shutdown");
+        let (node, _running) = open(scratch.path()).await;
+        assert_eq!(contents(&node).await, expected, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_denied_read_of_the_log_is_not_corruption() {
+    let (scratch, space) = (Scratch::new(), DiskSpace::default());
+    let limits = Limits {
+        check_interval: Duration::from_millis(10),
+        scrub_interval: Duration::from_millis(50),
+        ..Limits::default()
+    };
+    let disk = Disk::new(space.clone(), limits);
+    let started = start_in(options(scratch.path()), ExtendedOptions::default(), disk).await;
+    let (node, running) = started.expect("the member starts");
+    let counter = |name: &str| -> u64 {
+        let metrics = node.metrics().encode();
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+        value.expect("it exists").trim().parse().expect("a count")
+    };
+    // The first round lets the start finish its writes, which a denied lookup would make fail.
+    node.v3_ready().await.expect("the format is active");
+    for is_denied in [false, true] {
+        space.set_denies_lookups(is_denied);
+        let passes = counter("quorate_scrub_passes_total");
+        eventually("a whole pass", async || {
+            node.view().await.expect("the member runs");
+            assert_eq!(counter("quorate_value_file_corruptions_total"), 0);
+            (counter("quorate_scrub_passes_total") > passes + 2).then_some(())
+        })
+        .await;
+    }
+    running.kill().await;
 }
 
 #[tokio::test]

@@ -50,8 +50,8 @@ pub trait FileSystem: Debug + Send + Sync {
     fn open_rows(&self, path: &Path, mode: Compaction) -> Result<Box<dyn Rows>, TablesError>;
     /// Checks the files of a table store that is not open.
     fn verify_rows(&self, path: &Path) -> Result<(), StartError>;
-    /// Lists the files of a table store, which may be open. Fails if one is missing, or if those
-    /// that list the others are corrupt.
+    /// Lists the files of a table store, which may be open. Fails if one is missing or truncated,
+    /// or if those that list the others are corrupt.
     fn row_files(&self, path: &Path) -> Result<Vec<RowFile>, StartError>;
     /// Atomically and durably replaces a table store that is not open, whatever is left of it, by
     /// one with these rows.

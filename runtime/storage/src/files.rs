@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_core::wal::{FileError, Files};
+use quorate_core::wal::{FileError, Files, WalError};
 use tracing::warn;
 
 use crate::disk::{Disk, File, Mode, Volume, is_displaced, is_in_place};
-use crate::error::is_full;
+use crate::error::{is_full, is_unreadable};
 use crate::prefill::{Prefill, write_zeros};
 
 /// The file that is filled in the background. Recovery removes names with this suffix.
@@ -26,10 +27,19 @@ const PREFILL_MARGIN_BYTES: u64 = 1 << 30;
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
-    open: BTreeMap<String, Box<dyn File>>,
+    open: BTreeMap<String, OpenFile>,
     disk: Disk,
     written: u64,
     prefill: Option<Prefill>,
+    /// See [`Self::take_inconclusive`].
+    is_inconclusive: AtomicBool,
+}
+
+#[derive(Debug)]
+struct OpenFile {
+    file: Box<dyn File>,
+    /// Files are allocated in full, so only another program changes this.
+    length: u64,
 }
 
 impl Directory {
@@ -42,6 +52,7 @@ impl Directory {
             disk,
             written: 0,
             prefill: None,
+            is_inconclusive: AtomicBool::new(false),
         }
     }
 
@@ -75,11 +86,38 @@ impl Directory {
         }
     }
 
-    pub(crate) fn find_displaced(&self) -> Option<&String> {
-        self.open.keys().find(|name| self.is_displaced(name))
+    /// Fails if an open file was deleted, replaced or truncated.
+    pub(crate) fn check_presence(&self) -> Result<(), WalError> {
+        for (name, open) in &self.open {
+            if self.is_displaced(name) {
+                return Err(WalError::Missing { file: name.clone() });
+            }
+            if let Some(length) = open.file.length().ok().filter(|&it| it != open.length) {
+                return Err(WalError::Damaged {
+                    file: name.clone(),
+                    offset: length.min(open.length),
+                    what: "its length has changed",
+                });
+            }
+        }
+        Ok(())
     }
 
-    /// Whether that has happened to all open files.
+    /// Whether a read has failed since the last call for a reason that says nothing about the file,
+    /// such as its permissions or a lack of descriptors. A [`FileError`] does not show that.
+    pub(crate) fn take_inconclusive(&self) -> bool {
+        self.is_inconclusive.swap(false, Ordering::Relaxed)
+    }
+
+    fn read_error(&self, error: io::Error) -> FileError {
+        use io::ErrorKind::{NotFound, UnexpectedEof};
+        if !matches!(error.kind(), NotFound | UnexpectedEof) && !is_unreadable(&error) {
+            self.is_inconclusive.store(true, Ordering::Relaxed);
+        }
+        file_error(error)
+    }
+
+    /// Whether all open files were deleted or replaced.
     pub(crate) fn is_lost(&self) -> bool {
         self.open.keys().all(|name| self.is_displaced(name))
     }
@@ -87,15 +125,15 @@ impl Directory {
     /// Whether all open files are known to be in their places.
     pub(crate) fn is_in_place(&self) -> bool {
         let mut open = self.open.iter();
-        open.all(|(name, it)| is_in_place(&**it, &self.path.join(name)))
+        open.all(|(name, it)| is_in_place(&*it.file, &self.path.join(name)))
     }
 
     fn is_displaced(&self, name: &str) -> bool {
-        is_displaced(&*self.open[name], &self.path.join(name))
+        is_displaced(&*self.open[name].file, &self.path.join(name))
     }
 
     pub(crate) fn reload(&self, name: &str, range: Range<u64>) {
-        if let Some(file) = self.open.get(name) {
+        if let Some(OpenFile { file, .. }) = self.open.get(name) {
             file.reload(range);
         }
     }
@@ -170,9 +208,11 @@ impl Directory {
     fn file(&mut self, name: &str) -> Result<&dyn File, FileError> {
         if !self.open.contains_key(name) {
             let file = self.disk.open(&self.path.join(name), Mode::Write);
-            self.open.insert(name.to_owned(), file.map_err(file_error)?);
+            let file = file.map_err(file_error)?;
+            let length = file.length().map_err(file_error)?;
+            self.open.insert(name.to_owned(), OpenFile { file, length });
         }
-        Ok(&*self.open[name])
+        Ok(&*self.open[name].file)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
@@ -195,7 +235,7 @@ impl Files for Directory {
 
     fn len(&self, name: &str) -> Result<u64, FileError> {
         let found = self.disk.metadata(&self.path.join(name));
-        Ok(found.map_err(file_error)?.length)
+        Ok(found.map_err(|it| self.read_error(it))?.length)
     }
 
     fn allocate(&mut self, name: &str, bytes: u64) -> Result<(), FileError> {
@@ -205,7 +245,8 @@ impl Files for Directory {
         let prefilled = prefill.and_then(|prefill| prefill.finish(&path));
         match prefilled.map_or_else(|| self.fill(&path, bytes), Ok) {
             Ok(file) => {
-                self.open.insert(name.to_owned(), file);
+                let length = bytes;
+                self.open.insert(name.to_owned(), OpenFile { file, length });
                 Ok(())
             }
             Err(error) => {
@@ -217,12 +258,15 @@ impl Files for Directory {
     }
 
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
-        if let Some(file) = self.open.get(name) {
-            return file.read_at(buffer, offset).map_err(file_error);
+        if let Some(OpenFile { file, .. }) = self.open.get(name) {
+            return file
+                .read_at(buffer, offset)
+                .map_err(|it| self.read_error(it));
         }
         let file = self.disk.open(&self.path.join(name), Mode::Read);
-        let file = file.map_err(file_error)?;
-        file.read_at(buffer, offset).map_err(file_error)
+        let file = file.map_err(|it| self.read_error(it))?;
+        file.read_at(buffer, offset)
+            .map_err(|it| self.read_error(it))
     }
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {

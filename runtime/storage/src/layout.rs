@@ -117,7 +117,8 @@ impl Layout {
                 if is_uncached {
                     file.evict_from_cache();
                 }
-                metadata_file::load(&self.root(), name).is_err()
+                let root = self.root();
+                metadata_file::load(&root, name).is_err() && !root.take_inconclusive()
             }
             // Other errors, such as a lack of descriptors, say nothing about the file.
             Err(error) => error.kind() == io::ErrorKind::NotFound,

@@ -185,6 +185,7 @@ pub struct DiskSpace {
     is_full: Arc<AtomicBool>,
     /// There is space for everything except the tables.
     is_scarce: Arc<AtomicBool>,
+    denies_lookups: Arc<AtomicBool>,
     available: Arc<OnceLock<Box<AvailableBytes>>>,
     reads: Reads,
 }
@@ -205,6 +206,11 @@ impl DiskSpace {
 
     pub fn set_has_space(&self, has_space: bool) {
         self.is_full.store(!has_space, Ordering::SeqCst);
+    }
+
+    /// Makes `metadata` fail as without permission, which a test that runs as root cannot arrange.
+    pub fn set_denies_lookups(&self, denies: bool) {
+        self.denies_lookups.store(denies, Ordering::SeqCst);
     }
 
     pub fn set_scarce(&self, is_scarce: bool) {
@@ -235,6 +241,9 @@ impl FileSystem for DiskSpace {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        if self.denies_lookups.load(Ordering::SeqCst) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         Os.metadata(path)
     }
 

@@ -7,6 +7,7 @@ that was running must repair itself. One that was stopped may refuse to start, i
 
 import base64
 import contextlib
+import os
 import re
 import shutil
 import signal
@@ -88,6 +89,10 @@ def flip(path, text):
 
 def delete(path, _):
     path.unlink()
+
+
+def truncate(path, _):
+    os.truncate(path, path.stat().st_size // 2)
 
 
 def ctl_command(member, *arguments):
@@ -335,10 +340,11 @@ def lose_directory(server, size, which, fault):
 def cases(server):
     yield "table: flip, leader of a lagging follower", partial(lagging_follower, server)
     for kind, (pattern, _) in (KINDS | DISPOSABLE | INDEX).items():
-        for fault in [flip, delete]:
+        # The journal and the lock hold nothing.
+        for fault in [flip, delete] + [truncate] * (kind not in ["journal", "lock"]):
             times = ["running", "stopped"] + ["busy"] * (kind not in DISPOSABLE)
-            # A purge verifies the checkpoint, and a stop looks for deleted files.
-            times += ["purged"] * pattern.startswith("tables") + ["stopping"] * (fault is delete)
+            # A purge verifies the checkpoint, and a stop checks names and lengths.
+            times += ["purged"] * pattern.startswith("tables") + ["stopping"] * (fault is not flip)
             for when in times:
                 name = f"{kind}: {fault.__name__}, {when}"
                 yield name, partial(corrupt_files, server, kind, fault, when)

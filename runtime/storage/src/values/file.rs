@@ -59,6 +59,10 @@ impl Contents {
         out.extend(MAGIC);
     }
 
+    pub(super) const fn file_bytes(&self) -> u64 {
+        self.bytes + self.encoded.len() as u64 + TRAILER_BYTES
+    }
+
     /// The file offset of the list's first reference, which follows the number of references.
     pub(super) fn list_offset(&self) -> u64 {
         self.bytes + encoded_size(&self.values.len()) as u64

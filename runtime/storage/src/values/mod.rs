@@ -111,6 +111,8 @@ struct State {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileState {
     pub(crate) bytes: u64,
+    /// The length of the whole file, with its list.
+    file_bytes: u64,
     /// The range of its values' v2 indexes; `None` while the file is not indexed.
     pub(crate) indexes: Option<RangeInclusive<u64>>,
 }
@@ -156,8 +158,9 @@ impl Values {
                 Err(error) if is_corruption(&error) => (0, 0),
                 peeked => peeked?,
             };
+            let found = unless_missing(disk.metadata(&values.path(number)))?;
             let mut state = values.lock();
-            state.add_file(number, bytes);
+            state.add_file(number, bytes, found.map_or(0, |it| it.length));
             state.unindexed.insert((first, number));
         }
         Ok(values)
@@ -184,12 +187,15 @@ impl Values {
         self.disk.evict_from_cache(&self.path(number));
     }
 
-    /// Notes each file that has disappeared as corrupt. No collection may be in progress.
+    /// Notes each file as corrupt that has disappeared or has another length. No collection may be
+    /// in progress.
     pub(crate) fn check_presence(&self) -> io::Result<()> {
-        let (numbers, names) = (self.numbers(), self.names()?);
-        let is_missing = |number: &u32| names.binary_search(&file::name(*number)).is_err();
-        for number in numbers.into_iter().filter(is_missing) {
-            self.note_corrupt_file(number);
+        for number in self.numbers() {
+            let found = unless_missing(self.disk.metadata(&self.path(number)))?;
+            let is_intact = found.is_some_and(|it| it.length == self.describe(number).file_bytes);
+            if !is_intact && !self.disk.is_lost() {
+                self.note_corrupt_file(number);
+            }
         }
         Ok(())
     }
@@ -473,9 +479,16 @@ impl Values {
 }
 
 impl State {
-    fn add_file(&mut self, number: u32, bytes: u64) {
+    fn add_file(&mut self, number: u32, bytes: u64, file_bytes: u64) {
         let indexes = None;
-        self.files.insert(number, FileState { bytes, indexes });
+        self.files.insert(
+            number,
+            FileState {
+                bytes,
+                file_bytes,
+                indexes,
+            },
+        );
         self.next_file = self.next_file.max(number.wrapping_add(1));
     }
 
@@ -486,6 +499,7 @@ impl State {
         let indexes = indexes.clone().min().zip(indexes.max());
         let file = FileState {
             bytes: contents.bytes,
+            file_bytes: contents.file_bytes(),
             indexes: indexes.map(|(first, last)| first..=last),
         };
         self.files.insert(number, file);

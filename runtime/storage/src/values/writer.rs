@@ -144,7 +144,9 @@ impl Writer {
         open.disk.rename(&open.path, &path)?;
         if let Err(error) = open.disk.sync_directory(&self.values.directory) {
             // Collections must know the file, or a purge would miss its values.
-            self.values.lock().add_file(open.number, open.bytes);
+            self.values
+                .lock()
+                .add_file(open.number, open.bytes, contents.file_bytes());
             return Err(error);
         }
         let mut state = self.values.lock();

@@ -165,8 +165,12 @@ impl LostFiles {
         let (path, bytes) = draw.pick(&files).clone();
         // A flip is found only by a pass of the scrub, for which most runs would wait too long.
         let is_flipped = storage.scrub_time() < cluster.ctx.timeout_max() * 100 && draw.percent(70);
-        let corrupt = is_flipped.then(|| Arc::new(flip(&bytes, draw)));
-        storage.files.overwrite(&path, corrupt);
+        let corrupt = if !bytes.is_empty() && draw.one_in(3) {
+            Some(bytes[..draw.index(bytes.len())].to_vec())
+        } else {
+            is_flipped.then(|| flip(&bytes, draw))
+        };
+        storage.files.overwrite(&path, corrupt.map(Arc::new));
         let repairs = storage.repairs();
         Phase::Repair { path, repairs }
     }

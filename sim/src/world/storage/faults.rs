@@ -29,6 +29,13 @@ pub(super) struct Damage {
     pub(super) offset: Option<usize>,
 }
 
+#[derive(Clone, Copy, Debug)]
+enum Harm {
+    Flip { offset: usize, mask: u8 },
+    Truncate(usize),
+    Delete,
+}
+
 impl Damage {
     /// Puts the intact file back, unless the member has changed it since.
     pub(super) fn undo(&self, files: &SimFileSystem) {
@@ -136,8 +143,17 @@ impl Storages {
             return Ok(());
         }
         let (path, intact) = files.swap_remove(files.len() - 1 - draw.index(newest));
-        let flip = (!draw.one_in(4)).then(|| (draw.index(intact.len()), 1 << draw.below(8)));
-        self.damage_file(ctx, node_index, path, intact, flip)
+        let harm = if !draw.one_in(4) {
+            Harm::Flip {
+                offset: draw.index(intact.len()),
+                mask: 1 << draw.below(8),
+            }
+        } else if draw.percent(50) {
+            Harm::Truncate(draw.index(intact.len()))
+        } else {
+            Harm::Delete
+        };
+        self.damage_file(ctx, node_index, path, intact, harm)
     }
 
     pub(in crate::world) fn corrupt_value(
@@ -148,31 +164,41 @@ impl Storages {
     ) -> Verdict {
         for (path, intact) in self[node_index].files.contents(FileKind::Values) {
             if let Some(offset) = intact.windows(value.len()).position(|it| it == value) {
-                self.damage_file(ctx, node_index, path, intact, Some((offset, 1)))?;
+                self.damage_file(
+                    ctx,
+                    node_index,
+                    path,
+                    intact,
+                    Harm::Flip { offset, mask: 1 },
+                )?;
             }
         }
         Ok(())
     }
 
-    /// Flips the bits of a mask at an offset of a file, or else deletes the file.
     fn damage_file(
         &mut self,
         ctx: &mut Context,
         node_index: usize,
         path: PathBuf,
         intact: Arc<Vec<u8>>,
-        flip: Option<(usize, u8)>,
+        harm: Harm,
     ) -> Verdict {
-        let (storage, offset) = (&mut self[node_index], flip.map(|(offset, _)| offset));
+        // Without an offset, the whole file counts as hit.
+        let (corrupt, offset) = match harm {
+            Harm::Flip { offset, mask } => {
+                let mut bytes = intact.to_vec();
+                bytes[offset] ^= mask;
+                (Some(Arc::new(bytes)), Some(offset))
+            }
+            Harm::Truncate(length) => (Some(Arc::new(intact[..length].to_vec())), None),
+            Harm::Delete => (None, None),
+        };
+        let storage = &mut self[node_index];
         storage.hits.add(&path, &intact, offset);
         storage.hits.add_slices_of_values(&storage.files);
-        let corrupt = flip.map(|(offset, mask)| {
-            let mut bytes = intact.to_vec();
-            bytes[offset] ^= mask;
-            Arc::new(bytes)
-        });
         ctx.log(&[node_index], || {
-            format!("n{node_index} loses {} at {offset:?}", path.display())
+            format!("n{node_index} loses {}: {harm:?}", path.display())
         });
         storage.files.overwrite(&path, corrupt.clone());
         storage.damage.push(Damage {

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::thread;
 
@@ -34,6 +34,7 @@ pub(super) const VERSION: &str = "version";
 pub(super) const LOCK: &str = "lock";
 pub(super) const JOURNAL: &str = "0.jnl";
 pub(super) const KEYSPACES: &str = "keyspaces";
+pub(super) const TABLES: &str = "tables";
 const VERSION_CONTENTS: &[u8] = b"FJL\x03";
 /// fjall's own catalog, and the keyspace created when the directory was formatted.
 const KEYSPACE_NAMES: [&str; 2] = ["0", "1"];
@@ -44,6 +45,7 @@ const THREADS_MAX: usize = 8;
 /// Fewer tables than this are not worth another thread.
 const THREAD_TABLES_MIN: usize = 8;
 const TRAILER_BYTES: usize = 38;
+const TRAILER_MAGIC: &[u8] = b"SFA!";
 
 /// Checks every file of the store in `directory` against fjall's own checksums. Repairs the lock
 /// file and the journal, which are known to be empty.
@@ -78,7 +80,10 @@ pub(in crate::os) fn files(directory: &Path) -> Result<Vec<RowFile>, StartError>
             sum: None,
         }));
         for RowFile { path, .. } in &files {
-            fs::metadata(path).map_err(|error| missing_or("stat", path, error))?;
+            let found = fs::metadata(path).map_err(|error| missing_or("stat", path, error))?;
+            if path.parent().is_some_and(|it| it.ends_with(TABLES)) && is_numbered(path) {
+                check_length(path, found.len())?;
+            }
         }
         Ok(files)
     };
@@ -93,6 +98,26 @@ pub(in crate::os) fn files(directory: &Path) -> Result<Vec<RowFile>, StartError>
             return listed;
         }
     }
+}
+
+/// Whether the file's name is a number, written as fjall writes it.
+pub(super) fn is_numbered(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.parse::<u64>().is_ok_and(|it| it.to_string() == name)
+}
+
+/// The manifest has no lengths. But a table is an archive too, so it must end with a trailer.
+fn check_length(table: &Path, length: u64) -> Result<(), StartError> {
+    let mut magic = [0; TRAILER_MAGIC.len()];
+    if let Some(offset) = length.checked_sub(TRAILER_BYTES as u64) {
+        File::open(table)
+            .and_then(|file| file.read_exact_at(&mut magic, offset))
+            .map_err(|error| missing_or("read", table, error))?;
+    }
+    if magic != TRAILER_MAGIC {
+        return Err(Damage::new(table, None, "truncated or corrupt at its end").into());
+    }
+    Ok(())
 }
 
 /// Checks `version` and each keyspace's `current` and manifest. Returns them, and the tables.
@@ -123,7 +148,7 @@ fn checksummed_files(directory: &Path) -> Result<Vec<RowFile>, StartError> {
             return Err(Damage::new(&path, None, "unknown manifest format").into());
         };
         files.extend([(current, xxh3_128(&pointer)), (path, sum)]);
-        let table = |(id, sum)| (keyspace.join(format!("tables/{id}")), sum);
+        let table = |(id, sum)| (keyspace.join(format!("{TABLES}/{id}")), sum);
         files.extend(tables.into_iter().map(table));
     }
     let describe = |(path, sum)| RowFile {
@@ -159,7 +184,7 @@ fn verify_sums(files: &[RowFile]) -> Result<(), StartError> {
 /// sequence number.
 fn listed_tables(manifest: &[u8]) -> Option<BTreeMap<u64, u128>> {
     let mut trailer = Cursor(manifest.get(manifest.len().checked_sub(TRAILER_BYTES)?..)?);
-    if trailer.take(4)? != b"SFA!" {
+    if trailer.take(4)? != TRAILER_MAGIC {
         return None;
     }
     // Skip a version, a checksum type (one byte each) and the checksum.

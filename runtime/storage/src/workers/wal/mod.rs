@@ -18,7 +18,7 @@ use quorate_core::space::FullDisk;
 use quorate_core::store::Store;
 use quorate_core::wal::{LogPurge, Scrub, Wal, WalError, WalLimits};
 use quorate_core::{Index, LogId, Write};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use super::Checkpointer;
 use crate::files::Directory;
@@ -142,10 +142,8 @@ impl WalWriter {
         if !self.disk.is_full() {
             self.reserve.renew(self.log.files().path());
         }
-        let verified = match self.log.files().find_displaced().cloned() {
-            Some(file) => Err(WalError::Missing { file }),
-            None => self.scrub_piece(),
-        };
+        let present = self.log.files().check_presence();
+        let verified = present.and_then(|()| self.scrub());
         if let Err(error) = verified
             && !self.has_lost_directory()
         {
@@ -160,8 +158,8 @@ impl WalWriter {
         self.shared.notify(Input::LogCorrupt);
     }
 
-    /// For a stopping member: finds deleted files, and repairs those that a start needs from
-    /// `store`, which may have the only intact copy.
+    /// For a stopping member: finds deleted and truncated files, and repairs those that a start
+    /// needs from `store`, which may have the only intact copy.
     ///
     /// # Errors
     ///
@@ -179,8 +177,8 @@ impl WalWriter {
                  entries, which `quoratectl snapshot save --data-dir` can save"
             ));
         }
-        if let Some(file) = self.log.files().find_displaced().cloned() {
-            self.on_corruption(&WalError::Missing { file });
+        if let Err(error) = self.log.files().check_presence() {
+            self.on_corruption(&error);
         }
         if self.shared.is_corrupt(Part::Log) {
             // As in the replica's repair, the index is that of no entry.
@@ -190,6 +188,19 @@ impl WalWriter {
             return Err("its log is corrupt, and cannot be replaced by a checkpoint".to_owned());
         }
         Ok(())
+    }
+
+    /// Scrubs a piece, and fails only for corruption. Another error ends the pass over the log.
+    fn scrub(&mut self) -> Result<(), WalError> {
+        self.log.files().take_inconclusive();
+        match self.scrub_piece() {
+            Err(error) if self.log.files().take_inconclusive() => {
+                warn!(%error, "cannot verify the WAL; will retry in the next pass");
+                self.shared.is_log_scrub_due.store(false, Ordering::Relaxed);
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Verifies the piece that the last call has requested from the disk, and requests the next.
