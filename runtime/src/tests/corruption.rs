@@ -316,3 +316,31 @@ async fn an_old_copy_of_the_log_is_refused() {
     let error = refusal(scratch.path()).await;
     assert!(error.to_string().contains("wal"), "{error}");
 }
+
+#[tokio::test]
+async fn stray_files_among_the_tables_are_kept_and_do_not_stop_a_start() {
+    let scratch = Scratch::new();
+    let (node, running) = open_with_a_stored_value(&scratch, &DiskSpace::default()).await;
+    let expected = contents(&node).await;
+    running.stop().await.expect("a clean shutdown");
+    let tables = scratch.path().join("tables.1");
+    let names = [
+        "notes.txt",
+        "copy.jnl",
+        "keyspaces/.rsync-partial/7",
+        "keyspaces/0/tables/.7.Xa3kQz",
+        "keyspaces/1/tables/.7.Xa3kQz",
+        "keyspaces/1/tables/99999/7",
+        "values/.0000000000.Xa3kQz",
+    ];
+    for path in names.map(|name| tables.join(name)) {
+        fs::create_dir_all(path.parent().expect("a directory")).expect("made");
+        fs::write(path, "stray").expect("written");
+    }
+    let (node, running) = open(scratch.path()).await;
+    assert_eq!(contents(&node).await, expected);
+    running.stop().await.expect("a clean shutdown");
+    let mut kept = files_below(&tables);
+    kept.retain(|it| fs::read(tables.join(it)).expect("readable") == b"stray");
+    assert_eq!(kept.len(), names.len(), "{kept:?}");
+}

@@ -11,6 +11,7 @@
 
 mod merge;
 mod replace;
+mod stray;
 mod verify;
 mod writeback;
 
@@ -69,6 +70,7 @@ impl Fjall {
         // changes only the new one has. A power loss must not undo the switch.
         let keyspace = directory.join("keyspaces").join(STATE_DIRECTORY);
         unless_missing(Os.sync_directory(&keyspace))?;
+        stray::set_aside(directory)?;
         let database = Database::builder(directory)
             // At most one worker: a second one spins, re-queueing compactions while the first
             // works.

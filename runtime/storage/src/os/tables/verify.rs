@@ -24,11 +24,9 @@ use std::thread;
 use tracing::warn;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::{Os, STATE_DIRECTORY, replace};
-use crate::disk::FileSystem as _;
+use super::{STATE_DIRECTORY, replace};
 use crate::error::{Damage, StartError};
 use crate::rows::RowFile;
-use crate::values;
 
 pub(super) const VERSION: &str = "version";
 pub(super) const LOCK: &str = "lock";
@@ -37,7 +35,7 @@ pub(super) const KEYSPACES: &str = "keyspaces";
 pub(super) const TABLES: &str = "tables";
 const VERSION_CONTENTS: &[u8] = b"FJL\x03";
 /// fjall's own catalog, and the keyspace created when the directory was formatted.
-const KEYSPACE_NAMES: [&str; 2] = ["0", "1"];
+pub(super) const KEYSPACE_NAMES: [&str; 2] = ["0", "1"];
 /// The size of `current`: a manifest number, a checksum and the checksum's type.
 const CURRENT_BYTES: usize = 8 + 16 + 1;
 /// The tables are read by up to this many threads, which helps with a cold disk on few cores too.
@@ -54,20 +52,6 @@ const TRAILER_MAGIC: &[u8] = b"SFA!";
 pub(in crate::os) fn verify(directory: &Path) -> Result<(), StartError> {
     replace::finish(directory).map_err(|e| StartError::io("clean up", directory, e))?;
     verify_sums(&checksummed_files(directory)?)?;
-    let keyspaces = directory.join(KEYSPACES);
-    for name in KEYSPACE_NAMES {
-        // An unlisted table is left over from an interrupted checkpoint or compaction, and fjall
-        // deletes it. Any other file would make fjall fail. The exceptions are the metadata files
-        // of macOS.
-        check_names(&keyspaces.join(name).join("tables"), |name| {
-            name.parse::<u64>().is_ok() || name.starts_with("._") || name == ".DS_Store"
-        })?;
-    }
-    check_names(&keyspaces, |it| {
-        KEYSPACE_NAMES.contains(&it) || it.starts_with('.')
-    })?;
-    let known = [VERSION, LOCK, KEYSPACES, JOURNAL, values::DIRECTORY];
-    check_names(directory, |it| known.contains(&it) || it.starts_with('.'))?;
     ensure_empty(&directory.join(LOCK))?;
     ensure_empty(&directory.join(JOURNAL))
 }
@@ -274,18 +258,6 @@ fn file_sum(path: &Path) -> Result<u128, StartError> {
 
 fn read(path: &Path) -> Result<Vec<u8>, StartError> {
     fs::read(path).map_err(|error| missing_or("read", path, error))
-}
-
-fn check_names(directory: &Path, is_known: impl Fn(&str) -> bool) -> Result<(), StartError> {
-    let entries = Os.list(directory);
-    let entries = entries.map_err(|error| missing_or("list", directory, error))?;
-    match entries.iter().find(|entry| !is_known(&entry.name)) {
-        Some(entry) => {
-            let path = directory.join(&entry.name);
-            Err(Damage::new(&path, None, "unexpected file in the table store").into())
-        }
-        None => Ok(()),
-    }
 }
 
 fn missing_or(doing: &'static str, path: &Path, error: io::Error) -> StartError {
