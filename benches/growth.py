@@ -225,11 +225,18 @@ class Store:
         cost = self.settle()
         return cost._replace(read=cost.read - log / MIB)
 
-    def repair(self) -> int:
-        """Deletes the largest value file, and waits until the member has replaced it."""
-        max(self.member.data_dir.glob("tables.*/values/*"), key=os.path.getsize).unlink()
-        self.member.until("the repair", lambda: self.metric("value_file_repairs"), TIMEOUT)
-        return 0
+    def repair(self) -> Cost:
+        """Deletes the file of one live value, and waits until the member has replaced it."""
+        self.put("repaired", 1, 1)
+        # The stop writes a checkpoint, which puts that live value into a new file.
+        self.restart()
+
+        def delete(_: Store) -> int:
+            max(self.member.data_dir.glob("tables.*/values/*")).unlink()
+            self.member.until("the repair", lambda: self.metric("value_file_repairs"), TIMEOUT)
+            return 0
+
+        return self.measure(delete)
 
     def join(self) -> int:
         """Adds a learner, which gets a snapshot as a member does after a long absence.
@@ -272,7 +279,7 @@ OPERATIONS: dict[str, tuple[Callable[[Store], int | Cost], set[str]]] = {
     "compaction": (Store.compact, set()),
     "return": (Store.join, set(SIZES)),
     "early purge": (lambda it: it.ctl("purge", str(it.old), "--yes"), {"keys", "revision"}),
-    "repair": (Store.repair, set(SIZES)),
+    "repair": (Store.repair, {"keys", "revision"}),
     "purge": (lambda it: it.ctl("purge", "now", "--yes"), set(SIZES)),
 }
 
@@ -300,9 +307,6 @@ def measure_all(options: argparse.Namespace, larger: str, base: dict[str, Cost])
             if name == "restart":
                 most = RESTART_RATIO * store.metric("quorate_live_bytes") / MIB + LATEST_HISTORY_MIB
                 limits = limits._replace(read=min(limits.read, most))
-            if name == "repair" and larger == "history":
-                # It verifies every slice, but one at a time.
-                limits = limits._replace(memory=base[name].memory * FACTORS.memory + NOISE.memory)
             excess = [it for it, a, b in zip(Cost._fields, cost, limits, strict=True) if a > b]
             verdict = f"TOO MUCH: {', '.join(excess)}" if excess else ""
             print("{:14}{:10.1f}{:10.1f}{:12.1f}{:7.2f} ".format(name, *cost), verdict, flush=True)

@@ -11,7 +11,7 @@ use std::io;
 use std::sync::Arc;
 
 use quorate_core::space::Collection;
-use quorate_core::store::{RowKey, RowKind, SliceId};
+use quorate_core::store::{Row, RowKey, RowKind, SliceId, SliceInfo};
 use quorate_core::wal::WalError;
 
 use super::repair::Repair;
@@ -41,7 +41,7 @@ enum Task {
     /// Marks the checkpoint's rows, and queues a task for each slice that they list.
     Rows(RowIterator, View),
     Verify,
-    Slice(SliceId),
+    Slice(Arc<SliceInfo>),
     /// Queues the tasks for the outgoing snapshots. This runs after all `Slice` tasks: a checkpoint
     /// may remove a slice before it is marked, while a snapshot begun meanwhile still has it open.
     Snapshots,
@@ -106,9 +106,9 @@ impl Marker {
                 self.tasks
                     .extend((!self.unverified.is_empty()).then_some(Task::Verify));
             }
-            Task::Slice(id) => {
-                let marked = self.mark_slice(id);
-                marked.map_err(|error| format!("history slice {id}: {error}"))?;
+            Task::Slice(info) => {
+                let marked = self.mark_slice(&info);
+                marked.map_err(|error| format!("history slice {}: {error}", info.id))?;
             }
             Task::Snapshots => self.list_snapshots(),
             Task::SnapshotRows(mut rows, source) => {
@@ -169,7 +169,10 @@ impl Marker {
                 && owner == Owner::Row
                 && let Some(RowKey::Slice(id)) = RowKey::decode(&key)
             {
-                self.tasks.push_back(Task::Slice(id));
+                let Some(Row::Slice(info)) = Row::decode(&RowKey::Slice(id), &row) else {
+                    return Err(format!("the row of history slice {id} is malformed"));
+                };
+                self.tasks.push_back(Task::Slice(info));
             }
         }
         Ok(true)
@@ -200,9 +203,10 @@ impl Marker {
         errors.filter(|it| !is_corruption(it)).try_for_each(Err)
     }
 
-    fn mark_slice(&mut self, id: SliceId) -> io::Result<()> {
+    fn mark_slice(&mut self, info: &SliceInfo) -> io::Result<()> {
+        let id = info.id;
         if let Some(repair) = &mut self.repair {
-            repair.save_slice(&self.plan.history.directory, id)?;
+            repair.save_slice(&self.plan.history, info)?;
         }
         let marked = self.mark_old_values(id).inspect_err(|error| {
             // This asks the next collection for a repair. If that cannot read the slice either, it
@@ -228,7 +232,7 @@ impl Marker {
         } else if slice.is_packed {
             let references;
             // The event that replaced a value is its last use, so deleting this slice frees it.
-            (references, value_bytes) = match files.old_values(id, start) {
+            (references, value_bytes) = match files.old_values(id, 0..start) {
                 Ok(found) => found,
                 Err(WalError::Missing { .. }) => return Ok(None),
                 Err(error @ WalError::Damaged { .. }) => {

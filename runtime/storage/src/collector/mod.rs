@@ -23,7 +23,7 @@ use quorate_core::store::SliceId;
 use crate::history::SliceFiles;
 use crate::snapshot::source::Pins;
 use crate::tables::Tables;
-use crate::values::{Reader, ValueRef, Values, Writer, is_corruption};
+use crate::values::{Corruption, Reader, ValueRef, Values, Writer, is_corruption};
 use mark::{Marker, Marks, Owner};
 use repair::Repair;
 
@@ -154,8 +154,8 @@ struct Job {
     history_start: u64,
     /// The files that may be removed, until some are selected.
     files: Vec<u32>,
-    /// The corrupt value files. `Some`, even if empty, while a requested repair is unfinished.
-    corrupt_files: Option<BTreeSet<u32>>,
+    /// `Some` while a requested repair is unfinished.
+    corruption: Option<Corruption>,
     /// `None` once all values are marked.
     marker: Option<Marker>,
     marks: Marks,
@@ -171,14 +171,14 @@ struct Job {
 impl Job {
     fn new(plan: Plan, tables: &Tables) -> Self {
         let values = Arc::clone(tables.values());
-        let corrupt_files = values.take_corruption();
-        let repair = (corrupt_files.clone()).map(|files| Repair::new(&values, files));
+        let corruption = values.take_corruption();
+        let repair = corruption.clone().map(|it| Repair::new(&values, it));
         Self {
             collection: plan.collection,
             batch_bytes: plan.batch_bytes,
             history_start: plan.history_start,
             files: values.begin_collection(),
-            corrupt_files,
+            corruption,
             marker: Some(Marker::new(plan, tables.view(), repair)),
             marks: Marks::new(),
             selected: VecDeque::new(),
@@ -202,16 +202,16 @@ impl Job {
         if !self.selected.is_empty() || !self.batch.is_empty() {
             return Ok(None);
         }
-        // Clearing `corrupt_files` keeps `drop` from requesting another repair.
+        // Clearing `corruption` keeps `drop` from requesting another repair.
         if !self.collected.is_unrepaired {
-            self.corrupt_files = None;
+            self.corruption = None;
         }
         Ok(Some(mem::take(&mut self.collected)))
     }
 
     fn select(&mut self, marker: Marker) -> io::Result<()> {
         self.marks = marker.finish(&mut self.collected)?;
-        for number in self.corrupt_files.iter().flatten() {
+        for number in self.corruption.iter().flat_map(|it| &it.files) {
             // The repair has already copied the live values, so none is left to copy.
             self.marks.remove(number);
         }
@@ -248,7 +248,7 @@ impl Job {
     }
 
     fn is_repaired(&self, number: u32) -> bool {
-        !self.collected.is_unrepaired && self.corrupt_files.iter().any(|it| it.contains(&number))
+        !self.collected.is_unrepaired && self.corruption.iter().any(|it| it.files.contains(&number))
     }
 
     fn young_values(&self, number: u32) -> io::Result<Vec<ValueRef>> {
@@ -358,8 +358,8 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        // The repair did not finish, so request another.
-        if self.corrupt_files.is_some() {
+        // The repair did not finish, so request another. Corrupt files are still on record.
+        if self.corruption.iter().any(|it| it.is_history_suspect) {
             self.values.suspect_history();
         }
         self.values.end_collection();

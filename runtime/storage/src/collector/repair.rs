@@ -3,21 +3,24 @@
 //! It copies the live values out of such a file, so that the collection can delete it. If a row's
 //! value is unreadable, the file stays until the checkpoint has been rewritten from memory. A slice
 //! that lacks a value is marked `.lost`, so that snapshots leave it out.
+//!
+//! The member is not ready meanwhile, so the repair reads only the slices in which those values
+//! were written. The indexes of the later ones list their references to them.
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use quorate_core::store::SliceId;
+use quorate_core::store::SliceInfo;
 
 use super::Collected;
-use crate::files::Directory;
-use crate::history;
-use crate::values::{Reader, ValueRef, Values, Writer, is_corruption};
+use crate::history::{self, SliceFiles};
+use crate::values::{Corruption, Reader, ValueRef, Values, Writer, is_corruption};
 
 pub(super) struct Repair {
     values: Arc<Values>,
-    files: BTreeSet<u32>,
+    corruption: Corruption,
     writer: Writer,
     copied: BTreeSet<ValueRef>,
     lacks_values: bool,
@@ -25,10 +28,10 @@ pub(super) struct Repair {
 }
 
 impl Repair {
-    pub(super) fn new(values: &Arc<Values>, files: BTreeSet<u32>) -> Self {
+    pub(super) fn new(values: &Arc<Values>, corruption: Corruption) -> Self {
         Self {
             values: Arc::clone(values),
-            files,
+            corruption,
             writer: Writer::new(values),
             copied: BTreeSet::new(),
             lacks_values: false,
@@ -46,9 +49,17 @@ impl Repair {
         Ok(())
     }
 
-    /// Verifies a slice and saves its values, or marks it as lost.
-    pub(super) fn save_slice(&mut self, files: &Directory, id: SliceId) -> io::Result<()> {
-        let references = history::verified_references(files, id).map_err(io::Error::other)?;
+    /// Saves the values of a slice, or marks it as lost. The rows must have been saved.
+    pub(super) fn save_slice(&mut self, history: &SliceFiles, info: &SliceInfo) -> io::Result<()> {
+        if self.lacks_values && !self.corruption.is_history_suspect {
+            // The corrupt files stay until the repair after the rewrite.
+            return Ok(());
+        }
+        let (files, id) = (&history.directory, info.id);
+        let references = match self.find_in_index(history, info) {
+            Some(references) => Some(references),
+            None => history::verified_references(files, id).map_err(io::Error::other)?,
+        };
         let mut problem = references.is_none().then_some("its file is corrupt");
         for reference in references.into_iter().flatten() {
             // The rewrite may bring the value back, so the repair after it decides.
@@ -69,10 +80,32 @@ impl Repair {
         Ok(())
     }
 
+    /// The slice's values that may be in a corrupt file, or `None` if only the slice can tell.
+    fn find_in_index(&self, history: &SliceFiles, info: &SliceInfo) -> Option<Vec<ValueRef>> {
+        if self.corruption.is_history_suspect {
+            return None;
+        }
+        let mut references = Vec::new();
+        if !history::open(&history.directory, info.id).ok()??.is_packed {
+            return Some(references);
+        }
+        for &number in &self.corruption.files {
+            let written = self.values.describe(number).indexes;
+            let (first, last) = written.map(RangeInclusive::into_inner)?;
+            if last < info.id.revision.0 {
+                let (found, _) = history.old_values(info.id, first..last + 1).ok()?;
+                references.extend(found);
+            } else if first <= info.last_index.0 {
+                return None;
+            }
+        }
+        Some(references)
+    }
+
     /// Copies a value if its file is corrupt. Returns `false` if it cannot be read.
     fn save(&mut self, reference: ValueRef) -> io::Result<bool> {
         let location = self.values.locate_intact(&reference)?;
-        let is_safe = location.is_some_and(|it| !self.files.contains(&it.file));
+        let is_safe = location.is_some_and(|it| !self.corruption.files.contains(&it.file));
         if is_safe || self.copied.contains(&reference) {
             return Ok(true);
         }

@@ -15,6 +15,7 @@
 //! target. A query that finds a mismatch reads the slice instead, and writes the index again.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -313,26 +314,31 @@ impl SliceFiles {
         })
     }
 
-    /// The values with a v2 index below `end` that the slice refers to, and the size of all values
-    /// that its events have replaced. `end` must not be within or after the slice.
+    /// The values with a v2 index in `written` that the slice refers to, and the size of all values
+    /// that its events have replaced. The range must lie before the slice.
     pub(crate) fn old_values(
         &self,
         id: SliceId,
-        end: u64,
+        written: Range<u64>,
     ) -> Result<(Vec<ValueRef>, u64), WalError> {
+        let Range { start, end } = written;
         assert!(end <= id.revision.0, "a slice's own values are not indexed");
         self.query(id, |index| {
             // A cached summary might describe a file with the same events but other references.
             let summary: Summary = postcard::from_bytes(&index.read_summary()?).ok()?;
             let mut found = Vec::new();
             if summary.oldest_value.is_some_and(|oldest| oldest < end) {
-                index.scan(summary.values, &[], &mut |_, target| match target {
-                    Target::Value(value) if value.index() < end => {
-                        found.push(value);
-                        true
-                    }
-                    Target::Value(_) | Target::Key { .. } | Target::Page(_) => false,
-                })?;
+                index.scan(
+                    summary.values,
+                    &start.to_be_bytes(),
+                    &mut |_, target| match target {
+                        Target::Value(value) if value.index() < end => {
+                            found.push(value);
+                            true
+                        }
+                        Target::Value(_) | Target::Key { .. } | Target::Page(_) => false,
+                    },
+                )?;
             }
             Some((found, summary.replaced_bytes))
         })

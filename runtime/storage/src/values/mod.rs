@@ -117,6 +117,14 @@ pub(crate) struct FileState {
     pub(crate) indexes: Option<RangeInclusive<u64>>,
 }
 
+/// What a collection has to repair.
+#[derive(Clone, Debug)]
+pub(crate) struct Corruption {
+    pub(crate) files: BTreeSet<u32>,
+    /// Whether any slice may be corrupt, or lack a value.
+    pub(crate) is_history_suspect: bool,
+}
+
 impl Values {
     /// Opens the value files of the tables in `tables`, and removes unfinished ones.
     pub(crate) fn open(disk: &Disk, tables: &Path) -> io::Result<Self> {
@@ -334,7 +342,7 @@ impl Values {
         self.lock().is_history_suspect = true;
     }
 
-    /// Asks the next collection to repair the value file `number`, which also verifies history.
+    /// Asks the next collection to repair the value file `number`.
     pub(crate) fn note_corrupt_file(&self, number: u32) {
         let mut state = self.lock();
         if state.files.contains_key(&number) && state.corrupt_files.insert(number) {
@@ -349,12 +357,14 @@ impl Values {
         state.is_history_suspect || !state.corrupt_files.is_empty()
     }
 
-    /// Takes the request for a repair, if any. Returns the corrupt files, which may be none if only
-    /// history is suspect. They count as corrupt until they are removed.
-    pub(crate) fn take_corruption(&self) -> Option<BTreeSet<u32>> {
+    /// Takes the request for a repair, if any. The files count as corrupt until they are removed.
+    pub(crate) fn take_corruption(&self) -> Option<Corruption> {
         let mut state = self.lock();
-        let is_needed = mem::take(&mut state.is_history_suspect) || !state.corrupt_files.is_empty();
-        is_needed.then(|| state.corrupt_files.clone())
+        let found = Corruption {
+            files: state.corrupt_files.clone(),
+            is_history_suspect: mem::take(&mut state.is_history_suspect),
+        };
+        (found.is_history_suspect || !found.files.is_empty()).then_some(found)
     }
 
     pub(crate) fn is_corrupt(&self, number: u32) -> bool {
