@@ -344,3 +344,30 @@ async fn stray_files_among_the_tables_are_kept_and_do_not_stop_a_start() {
     kept.retain(|it| fs::read(tables.join(it)).expect("readable") == b"stray");
     assert_eq!(kept.len(), names.len(), "{kept:?}");
 }
+
+#[tokio::test]
+async fn missing_indexes_and_truncated_slices_are_handled_before_any_pass_or_request() {
+    let sample = sample(false).await;
+    let directory = sample.scratch.path().join("history");
+    let paths = files_below(&directory)
+        .into_iter()
+        .map(|it| directory.join(it));
+    let (indexes, slices): (Vec<_>, Vec<_>) =
+        paths.partition(|it| it.extension().is_some_and(|it| it == "1"));
+    assert!(indexes.len() > 1);
+    indexes.iter().for_each(|it| Corruption::Delete.apply(it));
+    let (node, _running) = open(sample.scratch.path()).await;
+    eventually("the indexes", async || {
+        indexes.iter().all(|it| it.exists()).then_some(())
+    })
+    .await;
+
+    fs::write(&slices[0], "").expect("truncated");
+    let marker = slices[0].with_extension("0.lost");
+    eventually("the marker", async || marker.exists().then_some(())).await;
+    assert!(
+        node.metrics()
+            .encode()
+            .contains("quorate_scrub_passes_total 0")
+    );
+}

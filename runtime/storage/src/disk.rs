@@ -177,6 +177,9 @@ pub struct Limits {
     pub scrub_step_bytes: u64,
     /// The least time from the start of one pass of the scrubber to the next.
     pub scrub_interval: Duration,
+    /// How much a pass reads of the files that it has verified before, unless a round of all would
+    /// then take more than a day.
+    pub scrub_pass_bytes: u64,
 }
 
 impl Default for Limits {
@@ -201,6 +204,7 @@ impl Default for Limits {
             purge_grace: Duration::from_secs(5),
             scrub_step_bytes: 2 << 20,
             scrub_interval: Duration::from_secs(600),
+            scrub_pass_bytes: 16 << 20,
         }
     }
 }

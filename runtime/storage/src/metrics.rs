@@ -85,7 +85,7 @@ metrics! {
         scrubbed_bytes: Counter
             => "quorate_scrub_bytes", "Bytes of files verified in the background";
         scrub_passes: Counter => "quorate_scrub_passes",
-            "Completed background verifications of all files";
+            "Completed background verifications of the files that were due";
         corruptions: Counter
             => "quorate_value_file_corruptions", "Files of any kind found corrupt or missing";
         repairs: Counter

@@ -509,9 +509,17 @@ fn an_index_agrees_with_its_slice_whatever_happens_to_its_file() {
         let mut reader = files.reader(&|| true);
         for range in (990..3010).step_by(31).map(key) {
             let expected = keys.contains(&*range.key);
-            assert_eq!(reader.may_change(id, &range), expected, "{what}");
+            let stored = fs::read(&path).ok();
+            let may_change = reader.may_change(id, &range);
+            assert_eq!(fs::read(&path).ok(), stored, "a read rebuilds nothing");
+            let is_broken = files.next_to_scrub() == Some(id);
+            assert_eq!(may_change, expected || is_broken, "{what}");
+            if is_broken {
+                let records = history::read_records(&files.directory, id).expect("readable");
+                files.repair_index(id, &records);
+            }
         }
-        let (old, _) = files.old_values(id, id.revision.0).expect("readable");
+        let (old, _) = files.old_values(id, 0..id.revision.0).expect("readable");
         assert_eq!(old.len(), keys.len(), "{what}");
     };
     let header = (0..16).map(|at| Corruption::Flip { at, mask: 0x80 });
@@ -554,4 +562,29 @@ fn a_collection_reads_no_slice_and_marks_no_young_value() {
     while job.step().expect("swept").is_none() {}
     assert!(!member.has(0) && member.has(999));
     assert_eq!(member.check(), Ok(()));
+}
+
+#[test]
+fn the_repair_of_a_live_value_reads_no_older_slice() {
+    let mut member = member_with_history(3);
+    let older = Vec::from_iter(member.store.slices().map(|it| wal::slice::file_name(it.id)));
+    member.put(0, 1 << 20);
+    member.checkpoint();
+    let newest = files_below(&member.path("tables/values")).into_iter().max();
+    fs::write(
+        member.path("tables/values").join(newest.expect("a file")),
+        "",
+    )
+    .expect("truncated");
+    member.tables.values().check_presence().expect("readable");
+    assert!(member.repair());
+    let reads = member.space.take_reads();
+    for name in older {
+        // Each collection reads the header.
+        assert!(
+            reads[&member.path("history").join(name)] < 2_000,
+            "{reads:?}"
+        );
+    }
+    assert_eq!((member.check(), member.lost_slices()), (Ok(()), 0));
 }

@@ -12,7 +12,8 @@
 //!
 //! An index is derived from its slice, and is neither synced nor needed. It cannot give a wrong
 //! result, because the summary has the hash of the slice's file, and each pointer that of its
-//! target. A query that finds a mismatch reads the slice instead, and writes the index again.
+//! target. A client's read that finds a mismatch goes to the slice, and leaves the index for the
+//! scrub to rebuild. A collection or a scan of all keys needs the index, and rebuilds it itself.
 
 use std::io;
 use std::ops::Range;
@@ -239,7 +240,7 @@ impl SliceFiles {
     /// True if it cannot be read.
     pub(super) fn may_change(&self, id: SliceId, ranges: &[KeyRange]) -> bool {
         assert!(ranges.is_sorted_by_key(|it| &it.key), "unsorted ranges");
-        let found = self.query(id, |index| {
+        let found = self.query_stored(id, |index| {
             let root = index.cached_summary()?.keys;
             let mut next: Option<Vec<u8>> = None;
             for range in ranges {
@@ -268,7 +269,7 @@ impl SliceFiles {
         range: &KeyRange,
         is_wanted: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
-        let found = self.query(id, |index| {
+        let found = self.query_stored(id, |index| {
             let root = index.cached_summary()?.keys;
             let mut is_found = false;
             index.scan(root, &range.key, &mut |key, _| {
@@ -282,7 +283,7 @@ impl SliceFiles {
 
     /// Whether the slice has an event that changes a TTL. True if it cannot be read.
     pub(super) fn may_change_ttl(&self, id: SliceId) -> bool {
-        let found = self.query(id, |index| Some(index.cached_summary()?.changes_ttl));
+        let found = self.query_stored(id, |index| Some(index.cached_summary()?.changes_ttl));
         found.unwrap_or(true)
     }
 
@@ -364,18 +365,26 @@ impl SliceFiles {
         Some(index)
     }
 
+    /// Runs `read` on the index of a slice. If that fails, asks the scrub to rebuild it.
+    fn query_stored<T>(
+        &self,
+        id: SliceId,
+        read: impl Fn(&mut Reader<'_>) -> Option<T>,
+    ) -> Option<T> {
+        let found = read(&mut Reader::new(self, id));
+        if found.is_none() && !self.is_low_on_space.load(Ordering::Relaxed) {
+            self.request_scrub(id);
+        }
+        found
+    }
+
     /// Runs `read` on the index of a slice. If that fails, runs it again on a rebuilt one.
     fn query<T>(
         &self,
         id: SliceId,
         read: impl Fn(&mut Reader<'_>) -> Option<T>,
     ) -> Result<T, WalError> {
-        let mut reader = Reader {
-            files: self,
-            id,
-            file: None,
-            rebuilt: None,
-        };
+        let mut reader = Reader::new(self, id);
         if let Some(found) = read(&mut reader) {
             return Ok(found);
         }
@@ -398,7 +407,16 @@ struct Reader<'a> {
     rebuilt: Option<Vec<u8>>,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    const fn new(files: &'a SliceFiles, id: SliceId) -> Self {
+        Self {
+            files,
+            id,
+            file: None,
+            rebuilt: None,
+        }
+    }
+
     /// Visits the entries under `page` in order, from the key `from` on, while `visit` returns
     /// true. Returns whether it has reached their end.
     fn scan(

@@ -88,6 +88,8 @@ pub struct SliceFiles {
     pub(crate) is_low_on_space: AtomicBool,
     /// Held while an index is rebuilt, so that none is written after a purge has deleted its slice.
     index_writes: Mutex<()>,
+    /// The slices that the scrub verifies out of turn, which also rebuilds their indexes.
+    to_scrub: Mutex<BTreeSet<SliceId>>,
     index_pages: Cache<Arc<[u8]>>,
     outlines: Cache<Outline>,
 }
@@ -102,6 +104,7 @@ impl SliceFiles {
             values: ArcSwap::new(values),
             is_low_on_space: AtomicBool::new(false),
             index_writes: Mutex::new(()),
+            to_scrub: Mutex::default(),
             index_pages: Cache::new(bytes_max / INDEX_CACHE_DIVISOR),
             outlines: Cache::new(bytes_max),
         }
@@ -117,6 +120,15 @@ impl SliceFiles {
             );
             outline.rows.iter().map(|row| row.payload_bytes()).sum()
         });
+    }
+
+    pub(crate) fn request_scrub(&self, id: SliceId) {
+        lock(&self.to_scrub).insert(id);
+    }
+
+    /// Takes the newest requested slice, which clients are the most likely to read.
+    pub(crate) fn next_to_scrub(&self) -> Option<SliceId> {
+        lock(&self.to_scrub).pop_last()
     }
 
     pub(crate) fn age_caches(&self) {

@@ -473,5 +473,11 @@ fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
         cached_history_bytes: *draw.pick(&[0, 8_000, usual.cached_history_bytes]),
         scrub_step_bytes: *draw.pick(&[200_000, usual.scrub_step_bytes]),
         scrub_interval: timeout_max * if has_damage { 6 } else { 100 },
+        // A run is too short to wait for the turn of a corrupt file.
+        scrub_pass_bytes: if has_damage {
+            usual.scrub_pass_bytes
+        } else {
+            2_000
+        },
     }
 }

@@ -2,8 +2,11 @@
 //!
 //! A member reads most of its files only when it starts. Corruption must be found before that,
 //! while the data is still in memory and the files can be repaired from it. Each step verifies a
-//! limited number of bytes, and a *pass* covers all files. It reads them from the disk, because the
-//! page cache would hide corruption there.
+//! limited number of bytes, and a *pass* covers the log, the small files, and the others whose turn
+//! it is. It reads them from the disk, because the page cache would hide corruption there.
+
+mod rotation;
+mod slices;
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,35 +18,34 @@ use std::time::Duration;
 
 use quorate_core::Instant;
 use quorate_core::store::{SliceId, SliceInfo};
-use quorate_core::wal::{WalError, slice};
 use tracing::{error, warn};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk::{Disk, Mode, read_range};
 use crate::error::{StartError, is_unreadable};
-use crate::history;
 use crate::rows::RowFile;
 use crate::shared::{Part, Shared};
 use crate::values::{Reader, ValueRef, Values, is_corruption};
+use rotation::Rotation;
+use slices::{SliceListing, verify_slice};
 
 /// After a failure that corrupt tables would explain, they are verified this many times faster.
 const SUSPECT_SPEEDUP: u64 = 16;
 
-/// The directories are listed once in this many steps, which finds a deleted file long before a
-/// pass over a large store would.
+/// The directories are listed once in this many steps, which finds a deleted or truncated file long
+/// before a pass over a large store would.
 const STEPS_PER_LISTING: u32 = 10;
 
 /// A file counts as at least this many bytes, since opening it has a cost too.
 const FILE_BYTES_MIN: u64 = 16 << 10;
-
-/// Locating a value counts as this many bytes, since it may read part of a value file's list.
-const LOOKUP_BYTES: u64 = 256;
 
 #[derive(Default)]
 pub(super) struct Scrubber {
     next_step: Instant,
     next_pass: Option<Instant>,
     is_in_pass: bool,
+    rotation: Rotation,
+    listing: SliceListing,
     steps: u32,
     /// A small file that the next step repairs. Not doing that at once gives a deletion of the
     /// whole directory time to show.
@@ -88,24 +90,19 @@ impl Scrubber {
         );
         self.next_step = now + limits.check_interval;
         self.repair_small_file(shared);
+        self.listing.add_new(shared, slices);
         self.steps = (self.steps + 1) % STEPS_PER_LISTING;
         if self.steps == 0 {
             // Missing files are noted for repair. Ignore a failure to list the directory: the next
             // write reports a broken disk.
             let _ = values.check_presence();
-            check_presence(shared, slices);
+            self.listing.check(shared, slices);
             list_tables(shared, tables);
             self.verify_small_files(shared, false);
         }
         let next_pass = *self.next_pass.get_or_insert(now + first_pause(shared));
         if self.is_idle() && now >= next_pass {
-            (self.next_pass, self.is_in_pass) = (Some(now + limits.scrub_interval), true);
-            shared.is_log_scrub_due.store(true, Ordering::Relaxed);
-            self.verify_small_files(shared, true);
-            self.tables = TableScan::begin(shared, tables, false);
-            self.files = values.numbers().into();
-            self.slices = slices.iter().map(|slice| slice.id).collect();
-            self.segments = shared.backup_log.segments();
+            self.begin_pass(now, shared, tables, slices);
         }
         if now >= self.next_suspect_scan
             && !self.tables.is_urgent
@@ -121,6 +118,14 @@ impl Scrubber {
             1
         };
         let budget = limits.scrub_step_bytes * speedup;
+        // Half of the budget is left for the pass, unless one slice exceeds that.
+        while spent < limits.scrub_step_bytes / 2
+            && let Some(id) = shared.history.next_to_scrub()
+        {
+            let bytes = verify_slice(shared, &values, id);
+            metrics.scrubbed_bytes.inc_by(bytes);
+            spent += bytes.max(FILE_BYTES_MIN);
+        }
         while !self.is_idle() && spent < budget {
             let piece = limits.scrub_step_bytes.min(budget - spent);
             let bytes = if self.tables.files.is_empty() {
@@ -136,6 +141,40 @@ impl Scrubber {
                 .scrub_passes
                 .inc_by(mem::take(&mut self.is_in_pass).into());
         }
+    }
+
+    fn begin_pass(
+        &mut self,
+        now: Instant,
+        shared: &Shared,
+        tables: &Path,
+        slices: &[Arc<SliceInfo>],
+    ) {
+        let disk = shared.layout.disk();
+        self.next_pass = Some(now + disk.limits().scrub_interval);
+        self.is_in_pass = true;
+        shared.is_log_scrub_due.store(true, Ordering::Relaxed);
+        self.verify_small_files(shared, true);
+
+        let bytes = disk.usage(tables)
+            + disk.usage(shared.history.directory.path())
+            + shared.backup_log.disk_bytes();
+        let rotation = &mut self.rotation;
+        rotation.begin_pass(now.since(Instant::default()), bytes, disk.limits());
+        // A snapshot brings other files under the same numbers, and a new directory of tables.
+        let mut is_due = |name: String| rotation.is_due(&format!("{} {name}", tables.display()));
+        self.tables = TableScan::begin(shared, tables, false);
+        self.tables.files.retain(|file| is_due(format!("{file:?}")));
+        self.files = shared.history.values.load().numbers().into();
+        self.files
+            .retain(|number| is_due(format!("values {number}")));
+        self.slices = slices.iter().map(|slice| slice.id).collect();
+        self.slices.retain(|id| is_due(format!("slice {id}")));
+        self.segments = shared.backup_log.segments();
+        // The last segment still grows, so it counts as new until another follows it.
+        let last = self.segments.back().copied();
+        self.segments
+            .retain(|&after| Some(after) == last || is_due(format!("segment {after}")));
     }
 
     /// Has the tables verified soon, because an operation on them has failed.
@@ -155,8 +194,8 @@ impl Scrubber {
         !self.tables.is_urgent
     }
 
-    /// For a stopping member: notes deleted files and corruption in suspect tables, and repairs the
-    /// small files.
+    /// For a stopping member: notes deleted and truncated files and corruption in suspect tables,
+    /// and repairs the small files.
     pub(super) fn finish(&mut self, shared: &Shared, tables: &Path) -> Result<(), String> {
         let _ = shared.history.values.load().check_presence();
         list_tables(shared, tables);
@@ -329,52 +368,4 @@ fn list_tables(shared: &Shared, tables: &Path) -> Vec<RowFile> {
 /// The delay before the first pass, since startup has just read the live values.
 fn first_pause(shared: &Shared) -> Duration {
     shared.layout.disk().limits().scrub_interval / 10
-}
-
-/// Verifies a slice, its index and that its values exist. Returns about how much it has read.
-fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64 {
-    let files = &shared.history.directory;
-    // The slice is already known to be lost, or was deleted for disk space.
-    if history::is_marked(files, id) {
-        return 0;
-    }
-    for name in [slice::file_name(id), history::index::file_name(id)] {
-        files.disk().evict_from_cache(&files.path().join(name));
-    }
-    match history::read_records(files, id) {
-        Ok(records) => {
-            let references = history::references_in(&records);
-            let order = values.disk_order(&references).unwrap_or_default();
-            // A value is missing, so ask the next garbage collection to repair history.
-            if order.iter().any(|(location, _)| location.is_none()) {
-                values.suspect_history();
-            }
-            let bytes: u64 = records.iter().map(|record| record.len() as u64).sum();
-            let index = shared.history.repair_index(id, &records);
-            bytes + index.map_or(0, |it| it.len() as u64) + references.len() as u64 * LOOKUP_BYTES
-        }
-        Err(error) => {
-            if matches!(error, WalError::Damaged { .. }) {
-                values.suspect_history();
-            }
-            0
-        }
-    }
-}
-
-/// Marks the slices as lost whose files have disappeared.
-fn check_presence(shared: &Shared, slices: &[Arc<SliceInfo>]) {
-    let files = &shared.history.directory;
-    let Ok(names) = shared.layout.disk().names(files.path()) else {
-        return;
-    };
-    for info in slices {
-        let name = slice::file_name(info.id);
-        let exists = |name: &String| names.binary_search(name).is_ok();
-        if !exists(&name) && !exists(&history::lost_marker(&name)) {
-            let marked = history::mark_lost(files, info.id, "its file is missing");
-            let is_new = marked.unwrap_or(false);
-            shared.metrics().files.lost_slices.inc_by(is_new.into());
-        }
-    }
 }
