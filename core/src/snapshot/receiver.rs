@@ -128,6 +128,7 @@ impl Receiver {
         let declined = slices_to_evict(sizes.clone(), budget, sizes.fold(0, u64::saturating_add));
         let mut build = header.clone();
         let mut skipped = Vec::new();
+        let mut has_older = false;
         for ((position, slice), missing) in (0_u32..).zip(&mut build.slices).zip(missing) {
             let is_declined = (position as usize) < declined;
             if slice.bytes.is_some() && (is_declined || missing.is_none()) {
@@ -135,7 +136,11 @@ impl Receiver {
             }
             if is_declined {
                 slice.bytes = None;
+            } else if slice.bytes.is_none() && has_older && self.reuses_slices {
+                // The sender has lost it to corruption, which must not cost this member its copy.
+                slice.bytes = local.get(position as usize).copied().flatten();
             }
+            has_older |= slice.bytes.is_some();
         }
         (build, skipped)
     }

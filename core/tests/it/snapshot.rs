@@ -300,3 +300,25 @@ fn after_a_failed_verification_local_slices_are_sent_again_until_an_installation
     let (_, skipped) = select_slices(&mut receiver, 6, local, None);
     assert_eq!(skipped, [0]);
 }
+
+/// The cause of the seed `v3-swarm:52563552632371`.
+#[test]
+fn a_receiver_keeps_its_copy_of_a_slice_that_the_sender_has_lost() {
+    let files = (1..).zip([None, Some(4), None, None, Some(2)]);
+    let slices = files.map(|(index, bytes)| SliceFile {
+        id: ChangeId {
+            revision: V2Index(index),
+            sub: 0,
+        },
+        bytes,
+    });
+    let header = SnapshotHeader {
+        last: id(9, 1),
+        hash: 0,
+        slices: slices.collect(),
+    };
+    let local = [Some(5), Some(4), Some(3), None, None];
+    let offer = Receiver::new(&TransferLimits::default()).on_header(header, &local, None);
+    let kept = Vec::from_iter(offer.build.unwrap().slices.iter().map(|it| it.bytes));
+    assert_eq!(kept, [None, Some(4), Some(3), None, Some(2)]);
+}

@@ -8,6 +8,7 @@ use quorate_core::store::{HistoryLost, Outline, SliceId, SliceReader, Value};
 use quorate_storage::history;
 
 use super::Storages;
+use super::hits::Reference;
 use crate::check::Checks;
 use crate::marks::CoverageMark;
 use crate::rng::Purpose;
@@ -27,13 +28,14 @@ struct Observed<R> {
     usage: Usage,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Usage {
     has_read: bool,
     has_skipped: bool,
     has_resolved: bool,
     failed_slice: Option<SliceId>,
-    has_failed_value: bool,
+    /// The values of which one could not be read, each with the slice that refers to it.
+    failed_values: Vec<(Reference, SliceId)>,
 }
 
 impl<R: SliceReader> SliceReader for Observed<R> {
@@ -61,7 +63,9 @@ impl<R: SliceReader> SliceReader for Observed<R> {
 
     fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
         self.usage.has_resolved |= !locators.is_empty();
-        (self.reader.resolve(locators)).inspect_err(|_| self.usage.has_failed_value = true)
+        let decode = |locator: &&mut Value| postcard::from_bytes(locator).expect("it is a locator");
+        let wanted = locators.iter().map(decode).collect();
+        (self.reader.resolve(locators)).inspect_err(|_| self.usage.failed_values = wanted)
     }
 }
 
@@ -98,7 +102,9 @@ impl Storages {
         let is_lost = usage
             .failed_slice
             .is_some_and(|id| storage.is_slice_hit(id))
-            || usage.has_failed_value && !storage.hits().values.is_empty();
+            || usage.failed_values.iter().any(|((index, ..), slice)| {
+                storage.hits().values.contains(index) || storage.is_slice_hit(*slice)
+            });
         Evaluated {
             reply,
             view,

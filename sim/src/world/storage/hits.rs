@@ -13,7 +13,7 @@ use super::{Storage, Storages};
 use crate::env::file_system::{FileKind, SimFileSystem};
 
 /// A reference to a value in a value file: the v2 index of its write, its hash and its length.
-type Reference = (u64, [u8; 8], usize);
+pub(super) type Reference = (u64, [u8; 8], usize);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Hits {
