@@ -457,11 +457,7 @@ fn commands_were_requested(checks: &mut Checks, commit: &Commit) -> Verdict {
     if matches!(payload, Payload::Command(command) if is_internal(command)) {
         return Ok(());
     }
-    // A member closes a slice with lost values by changing the settings, and changing them back.
-    let configures = |it: &Command| matches!(it.operation, Operation::Configure(_));
-    let may_be_internal =
-        checks.has_lost_open_slice() && matches!(payload, Payload::Command(it) if configures(it));
-    if !may_be_internal {
+    if !matches!(payload, Payload::Command(it) if checks.may_close_lost_slice(it)) {
         let was_executed = checks.model.was_executed(commit.index);
         checks.witness.on_commit(payload, was_executed)?;
     }

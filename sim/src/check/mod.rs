@@ -39,6 +39,7 @@ pub mod ledger;
 pub mod linearizability;
 pub mod liveness;
 pub mod log;
+mod lost_history;
 pub mod maintenance;
 pub(crate) mod membership;
 mod message_hooks;
@@ -110,7 +111,6 @@ pub struct Checks {
     audits_every_step: bool,
     /// Whether clocks drift beyond the bound (C4), so that TTL guarantees do not hold.
     clocks_drift: bool,
-    has_evicted: bool,
     /// Until when some machine's clock is suspended (C5).
     suspended_until: Time,
     /// Off in the exhaustive search, where counters and timestamps would make every state distinct.
@@ -231,7 +231,7 @@ struct Machine {
     /// The highest index that it has submitted to its disk, even if a crash lost the write.
     highest_written: Index,
     largest_write: u64,
-    has_lost_open_slice: bool,
+    lost: lost_history::LostHistory,
     messages_sent: u64,
 }
 
@@ -262,7 +262,6 @@ impl Checks {
             enabled,
             audits_every_step: false,
             clocks_drift: false,
-            has_evicted: false,
             suspended_until: Time(0),
             keeps_counters: true,
             ledger: Ledger::default(),
@@ -455,11 +454,10 @@ impl Checks {
                 record.is_disk_full = *full;
                 record.has_written_with_space &= !full;
             }
-            Input::HistoryEvicted { .. } => self.has_evicted = true,
-            // The snapshot's sender may have evicted or lost history.
-            Input::SnapshotReceived { store } => {
-                self.has_evicted |= store.oldest_available() > store.oldest();
+            Input::HistoryEvicted { through } => {
+                self.machines[node_index].lost.on_evicted(*through)
             }
+            Input::SnapshotReceived { store } => self.inherit_lost_history(node_index, store),
             Input::DiskPressure(is_short) => record.is_under_pressure = *is_short,
             Input::Propose { request, command } => {
                 if self.enabled {

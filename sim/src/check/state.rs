@@ -416,7 +416,9 @@ fn check_stats_offset(
 fn stores_agree(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store) = (apply.node_index, apply.replica.store());
     checks.records[node_index].had_lost_slice |= store.lost_slice().is_some();
-    let is_justified = || checks.has_lost_open_slice() && store.last_purge().is_some();
+    let lost = &mut checks.machines[node_index].lost;
+    lost.observe(store);
+    let is_justified = || lost.has_lost_slice(store) && store.last_purge().is_some();
     ensure(
         store.is_hash_comparable() || is_justified(),
         "E1",

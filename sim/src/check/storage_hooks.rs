@@ -149,12 +149,8 @@ impl Checks {
     }
 
     pub(crate) fn on_open_slice_lost(&mut self, node_index: usize, store: &Store) -> Verdict {
-        self.machines[node_index].has_lost_open_slice = true;
+        self.machines[node_index].lost.observe(store);
         self.check_image(node_index, store)
-    }
-
-    pub(super) fn has_lost_open_slice(&self) -> bool {
-        self.machines.iter().any(|it| it.has_lost_open_slice)
     }
 
     pub(crate) fn allow_early_checkpoint(&mut self, node_index: usize) {

@@ -19,7 +19,7 @@ use super::coverage::CoverageTracker;
 use super::heal::Heal;
 use super::nodes::Nodes;
 use super::storage::{self, Receiving, Storages};
-use crate::check::{Checks, Verdict};
+use crate::check::{Checks, Verdict, ensure};
 use crate::env::bandwidth::Lane;
 use crate::env::clock::{Time, nanos};
 use crate::env::network::{Network, SNAPSHOT};
@@ -64,6 +64,9 @@ struct Transfer {
     due: Time,
     stalled_since: Option<Time>,
     frames_sent: u64,
+    streams_opened: u64,
+    /// The sender's [disruptions](Storages::disruptions) when it pinned the snapshot.
+    disruptions: u64,
 }
 
 #[derive(Debug)]
@@ -184,6 +187,8 @@ impl SnapshotIo<'_> {
             due: self.ctx.now,
             stalled_since: None,
             frames_sent: 0,
+            streams_opened: 0,
+            disruptions: self.storages.disruptions(from),
         };
         self.transfers.active.insert(number, transfer);
         self.transmit_frame(number, Duration::ZERO);
@@ -296,7 +301,8 @@ impl SnapshotIo<'_> {
         if let SendStep::Stream(framer) = step {
             let transfer = self.transfers.get_mut(number);
             transfer.reader = Some(FrameReader::new(Arc::clone(&transfer.source), framer));
-            self.send_frame(number);
+            transfer.streams_opened += 1;
+            self.send_frame(number)?;
         } else if let SendStep::Reconnect { pause } = step {
             self.transmit_frame(number, latency + pause);
         } else if let SendStep::Finish { delivered, pause } = step {
@@ -305,7 +311,7 @@ impl SnapshotIo<'_> {
         Ok(())
     }
 
-    fn send_frame(&mut self, number: u64) {
+    fn send_frame(&mut self, number: u64) -> Verdict {
         let transfer = self.transfers.get_mut(number);
         let now = self.nodes[transfer.from].clock.read(self.ctx.now);
         let lookup = storage::lookup(self.nodes.replica(transfer.from).store());
@@ -313,21 +319,31 @@ impl SnapshotIo<'_> {
         let frame = reader.next_frame(&lookup);
         drop(lookup);
         let Some(Ok(frame)) = frame else {
+            let (from, source) = (transfer.from, &transfer.source);
+            // A collection may free what was sent, which a resumed stream can need again.
+            let has_cause = source.check_view().is_err()
+                || transfer.streams_opened > 1
+                || self.storages.disruptions(from) > transfer.disruptions
+                || self.storages.is_snapshot_hit(from, source.header());
+            ensure(has_cause, "H1", &[from], || {
+                format!("n{from} cannot read its intact snapshot: {frame:?}")
+            })?;
             // A placeholder that marks the stream as open, so `close_stream` tells the receiver.
             transfer.stream = Stream::Sending(SnapshotFrame::End { rows: 0 });
-            return self.give_up_transfer(number);
+            self.give_up_transfer(number);
+            return Ok(());
         };
         let bytes = encode_snapshot(&frame);
         let due = transfer.sender.schedule_frame(now, bytes.len());
         transfer.stream = Stream::Sending(decode_snapshot(&bytes).expect("just encoded"));
         self.transmit_frame(number, due.since(now));
+        Ok(())
     }
 
     fn deliver_frame(&mut self, number: u64, frame: SnapshotFrame) -> Verdict {
         let to = self.transfers.get_mut(number).to;
         if !self.storages.receive_frame(to, frame)? {
-            self.send_frame(number);
-            return Ok(());
+            return self.send_frame(number);
         }
         self.transfers.get_mut(number).stream = Stream::Complete;
         let timeout = transfer_limits(self.ctx).reply_timeout;

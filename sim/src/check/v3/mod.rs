@@ -105,7 +105,8 @@ fn floor_is_justified(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let last_event_has_newest_revision = last_change
         .is_some_and(|it| model.v3.revision_at(Index(it.by.0 - 1)) < store.v3_revision());
     let purged = model.v3.purge(apply.index).revision;
-    let has_dropped = checks.has_evicted || checks.machines[node_index].has_lost_open_slice;
+    let dropped_through = checks.machines[node_index].lost.dropped_through;
+    let has_dropped = model.v3.revision_at_v2_index(dropped_through.0) >= store.v3_revision();
     if last_event_has_newest_revision && !has_dropped && purged == 0 {
         floor_max = floor_max.min(store.v3_revision());
     }

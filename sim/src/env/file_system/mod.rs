@@ -124,7 +124,10 @@ struct State {
     free_for_log: u64,
     /// Whether the table stores find no space, although the volume reports some.
     are_tables_full: bool,
+    table_bytes_max: u64,
     log_refusals: u64,
+    /// The least free space that `volume` has reported, until it is taken.
+    least_reported: Option<u64>,
     sync_error: Option<SyncError>,
     now: Time,
     /// The number of the running process. The operations of earlier ones fail.
@@ -264,6 +267,20 @@ impl SimFileSystem {
 
     pub(crate) fn log_refusals(&self) -> u64 {
         self.lock().log_refusals
+    }
+
+    /// The least free space that the process has measured since the last call.
+    pub(crate) fn take_least_reported(&self) -> Option<u64> {
+        self.lock().least_reported.take()
+    }
+
+    /// The largest size that the rows of a table store have had, with the overwritten ones.
+    pub(crate) fn table_bytes_max(&self) -> u64 {
+        self.lock().table_bytes_max
+    }
+
+    pub(crate) fn capacity(&self) -> u64 {
+        self.lock().capacity
     }
 
     pub(crate) fn fullness(&self) -> Fullness {
@@ -475,7 +492,10 @@ impl State {
             self.log_refusals += u64::from(kind == FileKind::Log);
             return Err(ErrorKind::StorageFull.into());
         }
-        self.tree.file(inode).allocated = bytes;
+        let file = self.tree.file(inode);
+        file.allocated = bytes;
+        let table_bytes = file.tables.as_ref().map_or(0, rows::TableFiles::row_bytes);
+        self.table_bytes_max = self.table_bytes_max.max(table_bytes);
         self.account(kind, before, bytes);
         Ok(())
     }
@@ -610,8 +630,10 @@ impl FileSystem for SimFileSystem {
 
     fn volume(&self, path: &Path) -> Option<Volume> {
         let mut state = self.inspect().ok()?;
+        let available = state.available(FileKind::of(path));
+        state.least_reported = Some(state.least_reported.unwrap_or(available).min(available));
         Some(Volume {
-            available: state.available(FileKind::of(path)),
+            available,
             total: state.capacity,
         })
     }
@@ -689,6 +711,7 @@ impl File for SimFile {
         let mut state = self.volume.begin(self.kind, Operation::Write)?;
         let available = state.available(self.kind);
         if state.copies_on_write && bytes.len() as u64 > available {
+            state.log_refusals += u64::from(self.kind == FileKind::Log);
             // A short write stores what fits.
             drop(state);
             self.write_at(&bytes[..to_usize(available)], offset)?;

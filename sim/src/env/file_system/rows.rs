@@ -64,8 +64,12 @@ impl TableFiles {
         all.iter().filter_map(|dead| dead.since).min()
     }
 
+    pub(super) const fn row_bytes(&self) -> u64 {
+        self.live_bytes + self.dead.bytes
+    }
+
     const fn bytes(&self) -> u64 {
-        self.live_bytes + self.dead.bytes + self.replaced.bytes
+        self.row_bytes() + self.replaced.bytes
     }
 
     /// Copies the live rows to new files. An open view keeps the dead ones too.
@@ -246,7 +250,7 @@ impl Rows for SimRows {
 
     fn stats(&self) -> Stats {
         self.read(|tables| Stats {
-            bytes: tables.live_bytes + tables.dead.bytes,
+            bytes: tables.row_bytes(),
             unmerged: tables.unmerged,
             level0: tables.unmerged,
             compactions: 0,

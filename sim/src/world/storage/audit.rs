@@ -182,9 +182,10 @@ impl Storages {
             |id| history::is_marked(&directory, id) && !history::is_evicted(&directory, id);
         let ids = store.slices().map(|info| info.id);
         // A crash while the next slice is evicted leaves an empty marker, like a corrupt slice's.
-        let may_evict = self.was_short_of_space || !hit.is_empty();
-        let kept = ids.skip_while(|&id| history::is_evicted(&directory, id));
-        let mut ids = kept.skip(usize::from(may_evict));
+        let mut ids = ids
+            .skip_while(|&id| history::is_evicted(&directory, id))
+            .peekable();
+        ids.next_if(|id| id.revision <= storage.evictable_through);
         let closed = ids.find(|&id| is_lost(id) && !storage.is_slice_hit_in(volume, id));
         let is_open_hit = || values_of_open_slice(files).any(|it| hit.contains(&it));
         let lost = closed.or(store.lost_slice().filter(|_| !is_open_hit()));

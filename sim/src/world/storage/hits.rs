@@ -69,10 +69,17 @@ impl Storages {
             .collect()
     }
 
-    /// Whether a fault has hit the history of any member. Snapshots pass the resulting gaps on.
-    pub(super) fn has_hit_history(&self) -> bool {
-        let mut hits = self.volumes.iter().map(Storage::hits);
-        hits.any(|it| !it.values.is_empty() || !it.slices.is_empty())
+    /// Counts what may keep a member from reading a snapshot that it has pinned before: a failed
+    /// operation, or the replacement of its files by another snapshot.
+    pub(in crate::world) fn disruptions(&self, node_index: usize) -> u64 {
+        self[node_index].files.failures() + self[node_index].running().installed_snapshots
+    }
+
+    /// Whether a fault may have destroyed a part of this snapshot at its sender.
+    pub(in crate::world) fn is_snapshot_hit(&self, sender: usize, header: &SnapshotHeader) -> bool {
+        self.unrepaired == Some(sender)
+            || !self[sender].hits().values.is_empty()
+            || !self.hit_slices_in(sender, header).is_empty()
     }
 }
 

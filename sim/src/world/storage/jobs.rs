@@ -280,10 +280,12 @@ impl Simulation {
         let mut draw = self.auditor().plan_midway_audit(node_index);
         let storage = self.storages.current(&self.ctx, node_index);
         let files = storage.files.clone();
-        let running = storage.running_mut();
-        let space = running.measure_space();
         // The WAL thread wakes as often for this, and is between two of its steps.
-        running.workers.log.verify(now);
+        storage.running_mut().workers.log.verify(now);
+        let store = self.nodes.replica(node_index).store();
+        storage.note_shortage(store.revision());
+        let space = storage.measure_space(store);
+        let running = storage.running_mut();
         let (checkpointer, repairs) = (
             &mut running.workers.checkpoints,
             &running.metrics.files.repairs,
@@ -297,7 +299,7 @@ impl Simulation {
             running.is_collection_scheduled = true;
             self.schedule_storage(node_index, None, Duration::ZERO);
         }
-        self.auditor().check_reclaiming(node_index, space)?;
+        self.auditor().check_reclaiming(node_index, &space)?;
         self.checks
             .cover_if(has_repaired, CoverageMark::ValuesRepaired);
         // The volume has copied itself in the middle of this step, if `plan_midway_audit` chose to.
@@ -363,6 +365,7 @@ impl Simulation {
                         self.nodes[node_index].tables.applied = installed.summary.last();
                         let running = self.storages[node_index].running_mut();
                         (running.has_refused_snapshot, running.purge) = (false, None);
+                        running.installed_snapshots += 1;
                         self.on_installed(node_index, installed.summary.last());
                     }
                     self.mail_checkpointer(node_index, mail);
@@ -392,18 +395,9 @@ impl Simulation {
                     return self.auditor().maybe_audit(node_index, 100);
                 }
             }
-            Input::DiskFull(is_full) => {
-                node.running_mut().disk_full = *is_full;
-                self.storages.was_short_of_space |= *is_full;
-            }
+            Input::DiskFull(is_full) => node.running_mut().disk_full = *is_full,
             Input::HistoryEvicted { through } => {
-                let has_cause = self.storages.was_short_of_space || self.storages.has_hit_history();
-                return ensure(has_cause, "A3", &[node_index], || {
-                    format!(
-                        "n{node_index} deletes the history through v2 index {through}, although no \
-                         disk has been short of space or corrupt"
-                    )
-                });
+                return self.auditor().check_eviction(node_index, *through);
             }
             Input::LogPurged {
                 result: LogPurge::Awaits(last),
@@ -504,7 +498,7 @@ impl super::Running {
         reports.iter().any(is_switch) && !reports.iter().any(is_durable)
     }
 
-    fn reports(&self) -> MutexGuard<'_, Vec<Report>> {
+    pub(super) fn reports(&self) -> MutexGuard<'_, Vec<Report>> {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

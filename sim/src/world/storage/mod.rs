@@ -24,7 +24,7 @@ use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_core::store::SliceId;
 use quorate_core::store::v3::KeyRange;
 use quorate_core::wal::WalLimits;
-use quorate_core::{BootstrapRecord, Index, LogId, NodeId, RecoveredState, Write};
+use quorate_core::{BootstrapRecord, Index, LogId, NodeId, RecoveredState, V2Index, Write};
 use quorate_storage::backup_log::Cursor;
 use quorate_storage::disk::{Disk, Limits};
 use quorate_storage::error::StartError;
@@ -63,8 +63,6 @@ pub(super) struct Storages {
     volumes: Vec<Storage>,
     /// The node that has lost a file that it needs for a start.
     pub(super) unrepaired: Option<usize>,
-    /// Whether some volume has been small or full. Snapshots pass the resulting evictions on.
-    was_short_of_space: bool,
     bootstrap: BootstrapRecord,
     limits: WalLimits,
     ids: Vec<NodeId>,
@@ -77,6 +75,10 @@ pub(super) struct Storage {
     /// The injected corruption that the member may not have noticed yet.
     damage: Vec<Damage>,
     hits: hits::Hits,
+    /// A fault may have made the member give up the slices that begin up to this v2 index.
+    evictable_through: V2Index,
+    /// The v2 index at which it last started with lost values in its open slice.
+    lost_through: V2Index,
     fault: Option<FileFault>,
     /// A copy of the volume, for a later rollback (P8).
     older_copy: Option<(SimFileSystem, Vec<Damage>)>,
@@ -87,6 +89,8 @@ pub(super) struct Storage {
 #[derive(Debug)]
 struct Running {
     workers: Workers,
+    space: SpaceLimits,
+    installed_snapshots: u64,
     shared: Arc<Shared>,
     metrics: Arc<Metrics>,
     reports: Arc<Mutex<Vec<Report>>>,
@@ -161,6 +165,8 @@ impl Storages {
                 limits: limits(options, seed, &mut draw),
                 damage: Vec::new(),
                 hits: hits::Hits::default(),
+                evictable_through: V2Index::ZERO,
+                lost_through: V2Index::ZERO,
                 fault: None,
                 older_copy: None,
                 recovered: None,
@@ -188,7 +194,6 @@ impl Storages {
         Self {
             volumes: (0..ids.len()).map(format).collect(),
             unrepaired: None,
-            was_short_of_space: false,
             bootstrap: bootstrap.clone(),
             limits: wal,
             ids: ids.to_vec(),
@@ -223,7 +228,6 @@ impl Storages {
     pub(super) fn current(&mut self, ctx: &Context, node_index: usize) -> &mut Storage {
         let storage = &mut self.volumes[node_index];
         storage.files.set_time(ctx.now);
-        self.was_short_of_space |= !storage.files.is_ample();
         if storage.fault.is_some_and(|fault| fault.until <= ctx.now) {
             storage.fault = None;
             storage.files.set_failure(None);
@@ -283,6 +287,8 @@ impl Storages {
         };
         self.check_losses(node_index, &self[node_index].files, &state.store, &files)?;
         if state.store.lost_slice().is_some() {
+            self[node_index].lost_through = state.store.revision();
+            self[node_index].excuse_eviction(state.store.revision());
             checks.on_open_slice_lost(node_index, &state.store)?;
         }
         let (storage, node) = (&mut self[node_index], &mut nodes[node_index]);
@@ -336,6 +342,8 @@ impl Storages {
         workers.log.start();
         storage.running = Some(Running {
             workers,
+            space,
+            installed_snapshots: 0,
             shared,
             metrics,
             reports,
@@ -370,6 +378,9 @@ impl Storages {
         let changes = draw.skewed(8);
         let files = &self.current(ctx, node_index).files;
         files.die_after(*draw.pick(&[1, changes, changes]));
+        if let Some(process) = nodes[node_index].process() {
+            self[node_index].note_shortage(process.replica.store().revision());
+        }
         self.run_unfinished_job(ctx, nodes, node_index, draw);
         let storage = &mut self[node_index];
         let is_installing = storage.running.as_ref().is_some_and(Running::is_installing);

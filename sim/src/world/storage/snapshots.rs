@@ -137,7 +137,15 @@ impl SnapshotIo<'_> {
         header: &SnapshotHeader,
         hit_at_sender: &[SliceId],
     ) -> Result<SnapshotReply, Violation> {
-        self.storages[node_index].hits.inherit(header);
+        let storage = &mut self.storages[node_index];
+        storage.hits.inherit(header);
+        // The sender's own check covers its evictions. A receiver without space declines more.
+        for file in header.slices.iter().take_while(|it| it.bytes.is_none()) {
+            storage.excuse_eviction(file.id.revision);
+        }
+        if let Some(last) = header.slices.last() {
+            storage.note_shortage(last.id.revision);
+        }
         self.storages
             .expire_interrupted(self.ctx, self.nodes, node_index);
         let running = self.storages.current(self.ctx, node_index).running_mut();

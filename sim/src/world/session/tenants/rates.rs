@@ -23,6 +23,8 @@ const WAITER_BYTES: usize = 500;
 pub(super) struct Limiter {
     rates: Rates<usize>,
     memory_max: usize,
+    /// Whether the two tenants of a client use one connection, or one each.
+    shares_connections: bool,
     version: Index,
     buckets: Vec<Bucket>,
     /// The calls that wait or have been admitted, by tenant.
@@ -49,7 +51,7 @@ struct Claim {
     deadline: Instant,
     memory: usize,
     place: Option<WaitId>,
-    /// Pairs of tenants are two connections of one client.
+    /// Pairs of tenants belong to one client.
     client: usize,
     /// The other clients that have had a turn since its own client's last.
     passed_by: Vec<usize>,
@@ -73,6 +75,7 @@ impl Limiter {
     pub(super) fn new(draw: &mut Draw) -> Self {
         Self {
             memory_max: *draw.pick(&[3, 8, 40]) * WAITER_BYTES,
+            shares_connections: draw.percent(50),
             ..Self::default()
         }
     }
@@ -117,7 +120,8 @@ impl Limiter {
             return Ok(Some(true));
         }
         let client = tenant / 2;
-        let demand = demand.sent_by(client as u64, tenant as u64);
+        let connection = if self.shares_connections { 0 } else { tenant };
+        let demand = demand.sent_by(client as u64, connection as u64);
         let mut claim = Claim {
             client,
             passed_by: Vec::new(),
@@ -151,17 +155,18 @@ impl Limiter {
             let waiters = self.waiters().filter(|(_, it)| counts(it));
             waiters.map(|(_, it)| it.memory).sum::<usize>()
         };
-        // A client's first waiter may take twice that, and a connection's first (here, any other)
-        // half as much again.
+        // A client's first waiter may take twice that, and a connection's first half as much again.
         let is_full = |own, halves| {
             own > 0 && own + memory(&|_| true) + 2 * claim.memory > self.memory_max * halves / 2
         };
         let own = || self.buckets.iter().filter(|it| it.limits(&claim));
         let halves = |shares: &dyn Fn(&Claim) -> bool| {
-            if memory(&|it| it.client == client && shares(it)) > 0 {
-                3
-            } else {
+            if memory(&|it| it.client == client && shares(it)) == 0 {
                 4
+            } else if self.shares_connections {
+                2
+            } else {
+                3
             }
         };
         if claim.place.is_none() {
@@ -215,6 +220,15 @@ impl Limiter {
             }
             // The waiters of a removed rule all start at once, in any order.
             let has_rule = self.buckets.iter().any(|it| it.limits(&claim));
+            let is_ahead = |it: &Claim| {
+                it.client == claim.client && it.shares_queue(&claim) && it.place < claim.place
+            };
+            let overtakes = self.shares_connections && self.waiters().any(|(_, it)| is_ahead(it));
+            self.ensure(
+                !overtakes,
+                &claim,
+                "overtakes an earlier one of its connection",
+            )?;
             let mut is_in_turn = true;
             // A client's turn may go to its other call, and then not show until a further rule's.
             let waiting = BTreeSet::from_iter(self.waiters().map(|(&tenant, _)| tenant));
