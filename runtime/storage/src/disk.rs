@@ -154,6 +154,8 @@ pub struct Limits {
     pub index_page_keys: usize,
     /// The memory for the slices that reads have decoded. Their indexes get a further eighth.
     pub cached_history_bytes: usize,
+    /// The memory of a scan of history for the batches of all slices. Each has at least one key.
+    pub key_scan_bytes: usize,
     /// A garbage collection copies at most this much before it deletes the originals.
     pub collection_batch_bytes: u64,
     /// The most rows that one step of a collection marks, or that a snapshot reads at a time.
@@ -193,6 +195,7 @@ impl Default for Limits {
             cached_runs_max: 256,
             index_page_keys: 64,
             cached_history_bytes: 64 << 20,
+            key_scan_bytes: 4 << 20,
             collection_batch_bytes: 32 << 20,
             step_rows: 256,
             pack_step_bytes: 32 << 20,

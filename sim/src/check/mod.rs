@@ -61,6 +61,7 @@ pub mod traffic;
 pub(crate) mod transfer;
 pub mod ttl;
 pub(crate) mod v3;
+mod views;
 mod violation;
 pub mod watch;
 
@@ -72,6 +73,7 @@ use std::time::Duration;
 
 use quorate_core::raft::{Configuration, Entry, Raft};
 use quorate_core::replica::{Impairment, Input};
+use quorate_core::store::Value;
 use quorate_core::{
     Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Term, V2Index,
 };
@@ -127,6 +129,8 @@ pub struct Checks {
     /// All v2 watches.
     pub streams: Streams,
     v3: v3::State,
+    /// The keys in the slices that any member has written, each with its last v2 index there.
+    sliced_keys: BTreeMap<Value, V2Index>,
     election: Election,
     logs: Logs,
     durability: Durability,
@@ -231,6 +235,7 @@ struct Machine {
     /// The highest index that it has submitted to its disk, even if a crash lost the write.
     highest_written: Index,
     largest_write: u64,
+    views: views::Views,
     lost: lost_history::LostHistory,
     messages_sent: u64,
 }
@@ -272,6 +277,7 @@ impl Checks {
             read_quorum: read_quorum::State::default(),
             streams: Streams::default(),
             v3: v3::State::default(),
+            sliced_keys: BTreeMap::new(),
             election: Election::new(node_count),
             logs: Logs::new(node_count),
             durability: Durability::new(node_count),

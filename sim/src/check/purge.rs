@@ -5,7 +5,7 @@ use std::ops::Bound::{Included, Unbounded};
 
 use quorate_core::raft::Payload;
 use quorate_core::replica::PurgeStage;
-use quorate_core::store::{Refusal, Row, RowKey};
+use quorate_core::store::{Refusal, Row, RowKey, Value};
 use quorate_core::{Index, Replica};
 
 use super::rule::{Apply, Rules};
@@ -19,6 +19,9 @@ pub(super) const RULES: Rules = Rules {
 };
 
 const PREFIX_BYTES: usize = 8;
+
+/// A shorter name could be in a file by chance.
+const NAME_BYTES_MIN: usize = 5;
 
 /// The store may purge more than the model, because it removes history in whole slices.
 fn purged_revisions_are_gone(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
@@ -109,6 +112,23 @@ impl Checks {
             let found = find_entry(&entries, bytes);
             require_gone(found.is_none(), format!("the entry {found:?} in {name}"))
         })
+    }
+
+    /// The key names that no file of history may contain after the purge at `index`.
+    pub(crate) fn purged_names(&self, index: Index) -> Vec<&Value> {
+        let cleared_through = self.model.cleared_through(index);
+        let keys = self.sliced_keys.iter();
+        let (purged, kept): (Vec<_>, Vec<_>) =
+            keys.partition(|(_, last)| last.0 <= cleared_through);
+        // An index stores most keys without their start.
+        let is_telling = |name: &&Value| {
+            name.len() >= NAME_BYTES_MIN && !kept.iter().any(|(other, _)| other.ends_with(name))
+        };
+        purged
+            .into_iter()
+            .map(|(name, _)| name)
+            .filter(is_telling)
+            .collect()
     }
 
     fn is_purged(&self, index: Index, row: &Row) -> bool {

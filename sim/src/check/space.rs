@@ -9,13 +9,14 @@ use quorate_core::wal::slice;
 use quorate_core::{Index, NodeId, Write};
 
 use super::rule::{Apply, Idle, Rules, Step};
+use super::views::cached_views_are_bounded;
 use super::{Checks, Verdict, ensure};
 use crate::env::disk::is_segment;
 
 pub(super) const RULES: Rules = Rules {
     step: &[obsolete_log_is_removed, log_is_retained_for_peers],
     audit: &[log_size_is_accounted],
-    idle: &[received_snapshots_are_bounded],
+    idle: &[received_snapshots_are_bounded, cached_views_are_bounded],
     ..Rules::NONE
 };
 

@@ -5,12 +5,13 @@
 //! copy them. The growth of the store's count of displaced bytes thus bounds what views keep alive.
 
 use alloc::boxed::Box;
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 use super::KeyRange;
 use crate::ids::V3Revision;
 use crate::store::key::{Key, Keys};
+use crate::store::keyspace::NODE_OVERHEAD;
 use crate::store::{Store, Value};
 use crate::time::Instant;
 
@@ -138,6 +139,28 @@ impl ViewCache {
 
     pub(crate) fn len(&self) -> usize {
         self.views.len()
+    }
+
+    /// Compares every key of every view with the live one, and returns the bytes of those that only
+    /// the views keep. The largest view that has restored keys from history is left out.
+    pub(crate) fn measure(&self, store: &Store) -> u64 {
+        let version = |key: &Key| key.meta().mod_revision;
+        let (live, mut kept, mut exempt) = (store.keyspace.all(), BTreeMap::new(), 0);
+        for (_, view) in &self.views {
+            let keys = [view, view.oldest()].map(|it| it.keys.range(&KeyRange::all()));
+            let mut own = BTreeMap::new();
+            for (name, key) in keys.into_iter().flatten() {
+                if live.get(name).map(version) != Some(version(key)) {
+                    let bytes = NODE_OVERHEAD + (name.len() + key.value.len()) as u64;
+                    own.insert((name, version(key), key.has_locator), bytes);
+                }
+            }
+            if view.restored_bytes() > 0 {
+                exempt = own.values().sum::<u64>().max(exempt);
+            }
+            kept.append(&mut own);
+        }
+        kept.values().sum::<u64>().saturating_sub(exempt)
     }
 
     pub(crate) fn take_evicted(&mut self) -> Vec<View> {

@@ -12,8 +12,6 @@ use quorate_core::store::{SliceId, Value};
 use super::SliceFiles;
 use super::index::KeyBatch;
 
-/// The memory for the batches of all slices together. A batch has at least one key.
-const BATCHES_BYTES: usize = 4 << 20;
 /// A pass ends once it has read and reported this much. Rebuilding an index ends it too.
 const PASS_BYTES: usize = 16 << 20;
 
@@ -44,7 +42,7 @@ impl KeyScan {
         });
         Self {
             prefix: prefix.to_vec(),
-            batch_bytes: BATCHES_BYTES / slices.len().max(1),
+            batch_bytes: files.directory.disk().limits().key_scan_bytes / slices.len().max(1),
             cursors: slices.into_iter().map(|id| (prefix.to_vec(), id)).collect(),
             has_gap: visited.is_err(),
             ..scan

@@ -18,7 +18,7 @@ use crate::make::{self, command};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timer {
     id: i64,
-    is_lease: bool,
+    pub(super) is_lease: bool,
     pub(super) ttl: Duration,
 }
 
@@ -113,8 +113,20 @@ impl Holder {
             return Ok(());
         }
         let voters = cluster.roster.voters();
+        let next = voters[(self.client + self.attempts + 1) % voters.len()];
+        self.send(cluster, next, outage);
+        Ok(())
+    }
+
+    /// Renews at one member, and waits for each response, as a client with a stream does.
+    pub(super) fn renew_at(&mut self, cluster: &mut Cluster<'_>, node_index: usize) {
+        if cluster.clients[self.client].pending.is_none() && cluster.ctx.now >= self.next_attempt {
+            self.send(cluster, node_index, Duration::ZERO);
+        }
+    }
+
+    fn send(&mut self, cluster: &mut Cluster<'_>, next: usize, outage: Duration) {
         self.attempts += 1;
-        let next = voters[(self.client + self.attempts) % voters.len()];
         // T11 assumes that a retrying client finds a working member in time.
         let leader = cluster.nodes.leader().filter(|_| self.is_failing);
         // The attempt and the client together make the request unique.
@@ -124,7 +136,6 @@ impl Holder {
         (self.is_failing, self.attempted) = (true, cluster.ctx.now);
         // gRPC multiplies its delay by 1.6, so the next is 0.6 times the sum of the earlier ones.
         self.next_attempt = cluster.ctx.now + (outage * 3 / 5).min(self.pause_max);
-        Ok(())
     }
 }
 

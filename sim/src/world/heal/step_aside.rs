@@ -2,7 +2,8 @@
 //! step aside (V11).
 //!
 //! A client that tries all members in turn must see no lasting failure, and no watch may stay
-//! silent. Its `Failover` class says how soon a member that steps aside sends it away.
+//! silent. Its `Failover` class says how soon a member that steps aside sends it away. A client
+//! that renews a lease at a member with a full or stalled disk must keep it (T11).
 
 use std::time::Duration;
 
@@ -13,8 +14,9 @@ use quorate_core::{Failover, V2Index};
 use super::Cluster;
 use super::checkpoints::{Backlog, Turn};
 use super::full_disk::MANY_ELECTIONS_SEGMENTS;
+use super::holder::Holder;
 use crate::check::liveness::{self, Service};
-use crate::check::{Verdict, failover_of};
+use crate::check::{Verdict, failover_of, ttl};
 use crate::env::clock::Time;
 use crate::env::file_system::Fullness;
 use crate::env::network::Direction;
@@ -39,6 +41,8 @@ pub(super) struct StepAside {
     last: Option<Probe>,
     /// Obstructs checkpoints. `settled` and `end` are postponed until the victims are throttled.
     backlog: Option<Backlog>,
+    /// Renews a lease at the victim. The fault is postponed until that is granted.
+    holder: Option<Holder>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -65,16 +69,17 @@ enum Cause {
 
 impl StepAside {
     pub(super) fn disk_stalled_until(&self, node_index: usize) -> Option<Time> {
-        (self.cause == Cause::StalledDisk && node_index == self.victim).then_some(self.end)
+        let is_stalled = self.cause == Cause::StalledDisk && self.is_injected;
+        (is_stalled && node_index == self.victim).then_some(self.end)
     }
 
     pub(super) fn on_success(&mut self, client: usize) {
-        if let Some(backlog) = self
-            .backlog
-            .as_mut()
-            .filter(|it| it.holder.client == client)
+        let holder = self.backlog.as_mut().map(|it| &mut it.holder);
+        if let Some(holder) = holder
+            .or(self.holder.as_mut())
+            .filter(|it| it.client == client)
         {
-            backlog.holder.on_success();
+            holder.on_success();
         }
     }
 
@@ -103,6 +108,11 @@ impl StepAside {
         let ttl = backlog
             .as_ref()
             .map_or(Duration::ZERO, |it| it.holder.timer.ttl);
+        let timer = cluster.timer(0, true, timeout_max * 2);
+        // A keepalive must not take the only place for a probe.
+        let has_holder = matches!(cause, Cause::FullDisk | Cause::StalledDisk)
+            && timer.is_lease
+            && cluster.ctx.options.config.proposals_max > voters.len();
         is_possible.then(|| Self {
             cause,
             victim: backlog.as_ref().map_or(victim, |it| it.victims[0]),
@@ -113,21 +123,34 @@ impl StepAside {
             writes: 0,
             last: None,
             backlog,
+            holder: has_holder.then(|| Holder::new(0, timer, Duration::ZERO)),
         })
     }
 
     pub(super) fn step(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        if let Some(holder) = &mut self.holder {
+            holder.renew_at(cluster, self.victim);
+            if !holder.is_granted {
+                let is_in_time = cluster.ctx.now < self.settled;
+                return cluster.check_converged("V3", &cluster.roster.voters(), is_in_time);
+            }
+            if cluster.checks.is_enabled() {
+                ttl::check_survived(
+                    &cluster.checks.model,
+                    &holder.timer.path(),
+                    "a lagging member",
+                )?;
+            }
+        }
         if !self.is_injected {
+            self.start_deadlines(cluster.ctx.now);
             self.is_injected = true;
             self.inject_fault(cluster)?;
         }
         if let Some(backlog) = &mut self.backlog {
             match backlog.step(cluster)? {
                 Turn::Taken => return Ok(()),
-                Turn::Begin => {
-                    let delay = cluster.ctx.now.since(self.start);
-                    (self.settled, self.end) = (self.settled + delay, self.end + delay);
-                }
+                Turn::Begin => self.start_deadlines(cluster.ctx.now),
                 Turn::Continue => {}
                 Turn::End => self.end = cluster.ctx.now,
             }
@@ -141,6 +164,11 @@ impl StepAside {
             Some(backlog) => backlog.check_leader_stays(cluster),
             None => self.probe_next_member(cluster),
         }
+    }
+
+    fn start_deadlines(&mut self, now: Time) {
+        let delay = now.since(self.start);
+        (self.start, self.settled, self.end) = (now, self.settled + delay, self.end + delay);
     }
 
     fn probe_next_member(&mut self, cluster: &mut Cluster<'_>) -> Verdict {

@@ -4,16 +4,16 @@
 //!   evicted to free space, and the log that it retains for backups.
 //! * **F6.** Corruption prevents a start only if it hits live data. A running member finds and
 //!   repairs all corruption by itself.
-//! * **B3.** An idle member keeps no *stray* file, that is, none that recovery would delete.
-//! * **A8.** Once a purge has finished, the values that it erased are in no file.
+//! * **B3.** An idle member keeps no *stray* file, that is, none that its checkpoint does not need.
+//! * **A8.** Once a purge has finished, the values and key names that it erased are in no file.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use quorate_core::raft::Entry;
-use quorate_core::store::{Event, Row, RowKey, Store};
+use quorate_core::store::{Event, Row, RowKey, SliceId, Store, Value};
 use quorate_core::wal::slice;
 use quorate_core::{Index, RecoveredState};
 use quorate_storage::error::StartError;
@@ -25,6 +25,7 @@ use quorate_storage::shared::{Links, Shared};
 
 use super::faults::Damage;
 use super::hits::{values_hit, values_in, values_of_row, values_of_stored_slice};
+use super::key_scan::check_key_scan;
 use super::{STREAM, Storages};
 use crate::check::{Verdict, Violation, ensure};
 use crate::env::file_system::{FileKind, SimFileSystem};
@@ -444,6 +445,7 @@ impl Auditor<'_> {
         )?;
         let copy = self.storages.recover_copy(node_index, None)?;
         self.storages.check_history_files(node_index, &copy, true)?;
+        check_key_scan(node_index, &copy.state.store, &copy.shared.history)?;
         // Work in progress has temporary files, and a failed operation may have left one behind.
         let is_busy = running.workers.checkpoints.has_collection_work()
             || running.building.is_some()
@@ -475,6 +477,10 @@ impl Auditor<'_> {
             self.storages.recover_copy(node_index, None)?,
         );
         volume.end_process(Some(&mut draw));
+        let name = find_name(&volume, &self.checks.purged_names(index));
+        ensure(name.is_none(), "A8", &[node_index], || {
+            format!("n{node_index} finishes the purge at {index}, but keeps the key {name:?}")
+        })?;
         // Value files are judged by their contents, not as stray files.
         let values = volume.contents(FileKind::Values).into_iter();
         let mut indexes = values
@@ -539,25 +545,45 @@ fn find_stray(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
         FileKind::History,
         FileKind::Incoming,
     ];
-    let paths = |volume: &SimFileSystem| {
-        BTreeSet::from_iter(
-            kinds
-                .iter()
-                .flat_map(|&it| volume.contents(it))
-                .map(|it| it.0),
-        )
-    };
+    let files = kinds.iter().flat_map(|&it| volume.contents(it));
+    let paths = BTreeSet::from_iter(files.map(|(path, _)| path));
     let current = copy.shared.layout.tables(copy.files.generation);
-    let kept = paths(&copy.volume);
-    let is_stray = |path: &PathBuf| {
-        let is_marker = path.extension().is_some_and(|it| it == "lost");
-        let is_in_use_directory = path.starts_with("/history") || path.starts_with(&current);
-        !(is_marker || is_in_use_directory && kept.contains(path))
+    let mut needed = BTreeSet::new();
+    for info in copy.state.store.slices() {
+        // The name of a slice's index differs only in `sub`.
+        let [file, index] = [0, 1]
+            .map(|sub| Path::new("/history").join(slice::file_name(SliceId { sub, ..info.id })));
+        needed.extend(paths.contains(&file).then_some(index));
+        needed.insert(file);
+    }
+    let is_stray = |path: &&PathBuf| match path.extension().and_then(|it| it.to_str()) {
+        // A marker is empty.
+        Some("lost") => false,
+        Some("new") => true,
+        Some(_) | None => !needed.contains(*path) && !path.starts_with(&current),
     };
-    paths(volume)
-        .into_iter()
+    paths
+        .iter()
         .find(is_stray)
         .map(|path| path.display().to_string())
+}
+
+/// A file of history that contains one of the `names`, and that name.
+fn find_name(volume: &SimFileSystem, names: &[&Value]) -> Option<String> {
+    let files = [FileKind::History, FileKind::Incoming].map(|kind| volume.contents(kind));
+    // An event has the length of its key before it, and so has the first key of a page of an index.
+    let encode = |name: &&Value| postcard::to_allocvec(&name[..]).expect("bytes encode");
+    let encoded = BTreeSet::from_iter(names.iter().map(encode));
+    files.iter().flatten().find_map(|(path, bytes)| {
+        let mut strings =
+            (0..bytes.len()).filter_map(|at| bytes.get(at..=at + usize::from(bytes[at])));
+        let found = strings.find(|it| encoded.contains(*it))?;
+        Some(format!(
+            "{} in {}",
+            found[1..].escape_ascii(),
+            path.display()
+        ))
+    })
 }
 
 /// The rows of a store, each with whether it is history.

@@ -8,6 +8,7 @@ mod faults;
 mod history;
 mod hits;
 mod jobs;
+mod key_scan;
 mod log;
 mod repair;
 mod replay;
@@ -483,6 +484,7 @@ fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
         index_page_keys: *draw.pick(&[2, 3, usual.index_page_keys]),
         cached_history_bytes: *draw.pick(&[0, 8_000, usual.cached_history_bytes]),
         scrub_step_bytes: *draw.pick(&[200_000, usual.scrub_step_bytes]),
+        key_scan_bytes: *shared.pick(&[0, 2_000, usual.key_scan_bytes]),
         scrub_interval: timeout_max * if has_damage { 6 } else { 100 },
         // A run is too short to wait for the turn of a corrupt file.
         scrub_pass_bytes: if has_damage {
