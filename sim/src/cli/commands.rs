@@ -15,13 +15,13 @@ use quorate_sim::run::{
     run_plan, run_with,
 };
 use quorate_sim::search::exhaustive::{Bounds, Budget, search_within};
+use quorate_sim::search::progress::Progress;
 use quorate_sim::search::shrink::Shrink;
-use quorate_sim::search::sweep::{Totals, sweep};
+use quorate_sim::search::sweep::{Totals, sweep_tracked};
 use quorate_sim::trace::log::FAILURE_LOG_LINES;
 use quorate_sim::trace::timeline::Span;
 
 use super::args::{Command, ExhaustArgs, RunArgs, ShowArgs, ShrinkArgs, SweepArgs, Target};
-use super::progress::Progress;
 
 /// Runs a subcommand and returns whether it found no violation.
 pub(crate) fn execute(out: &mut impl Write, command: Command) -> io::Result<bool> {
@@ -287,14 +287,19 @@ fn run_sweep(out: &mut impl Write, args: SweepArgs) -> io::Result<bool> {
         return Err(io::Error::other(description));
     }
     let progress = Progress::new(seeds);
-    let failed = |failure: &Failure| {
-        progress.clear();
-        let _ = writeln!(io::stderr(), "{failure}\n");
-    };
-    let totals = sweep(profile, from, seeds, args.fail_fast, failed, |totals| {
-        progress.update(totals);
+    let failed = |failure: &Failure| progress.print(&format!("{failure}\n\n"));
+    let totals = progress.report_during(|running| {
+        let update = |totals: &Totals| progress.update(totals);
+        sweep_tracked(
+            profile,
+            from,
+            seeds,
+            args.fail_fast,
+            running,
+            failed,
+            update,
+        )
     });
-    progress.clear();
     writeln!(out, "faults injected: {}", totals.counters)?;
     writeln!(out, "{}", totals.tally)?;
     print_speed(out, &totals)?;

@@ -2,7 +2,6 @@
 
 mod args;
 mod commands;
-mod progress;
 
 pub(crate) use args::Arguments;
 pub(crate) use commands::execute;

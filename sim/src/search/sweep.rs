@@ -1,7 +1,7 @@
 //! Runs a range of seeds in parallel and aggregates the results.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -97,6 +97,46 @@ pub fn sweep(
     on_failure: impl Fn(&Failure) + Sync,
     on_progress: impl Fn(&Totals) + Sync,
 ) -> Totals {
+    let running = Running::default();
+    sweep_tracked(
+        profile,
+        from,
+        seeds,
+        fail_fast,
+        &running,
+        on_failure,
+        on_progress,
+    )
+}
+
+/// The runs of a sweep that are in progress, each with the time at which it began.
+#[derive(Debug, Default)]
+pub struct Running(Mutex<Vec<(Run, Instant)>>);
+
+impl Running {
+    /// The runs that have taken at least `duration` so far, each with its time.
+    #[must_use]
+    pub fn slower_than(&self, duration: Duration) -> Vec<(Run, Duration)> {
+        let runs = self.lock();
+        let times = runs.iter().map(|(run, start)| (*run, start.elapsed()));
+        times.filter(|(_, time)| *time >= duration).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<(Run, Instant)>> {
+        self.0.lock().expect("the lock is not poisoned")
+    }
+}
+
+/// Like [`sweep`], and keeps `running` up to date, so that another thread can name a slow run.
+pub fn sweep_tracked(
+    profile: Option<Profile>,
+    from: u64,
+    seeds: u64,
+    fail_fast: bool,
+    running: &Running,
+    on_failure: impl Fn(&Failure) + Sync,
+    on_progress: impl Fn(&Totals) + Sync,
+) -> Totals {
     let next = AtomicU64::new(0);
     let totals = Mutex::new(Totals::default());
     let threads = thread::available_parallelism().map_or(1, usize::from);
@@ -116,6 +156,7 @@ pub fn sweep(
                         Some(profile) => Run { profile, seed },
                     };
                     let start = Instant::now();
+                    running.lock().push((name, start));
                     let report = run(name, Instrumentation::default());
                     let real = start.elapsed();
                     if let Some(failure) = &report.failure {
@@ -126,6 +167,7 @@ pub fn sweep(
                             run(failure.run, instrumentation)
                         }));
                     }
+                    running.lock().retain(|(other, _)| *other != name);
                     let mut totals = totals.lock().expect("the lock is not poisoned");
                     totals.add(&report, real);
                     on_progress(&totals);
