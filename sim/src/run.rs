@@ -14,13 +14,20 @@ use crate::options::{Options, Run};
 use crate::plan::Plan;
 use crate::trace::coverage::{Mark, Marks};
 use crate::trace::log::Log;
+use crate::trace::readable::{clip, simplify, wrap};
 use crate::trace::timeline::{Span, Timeline};
 use crate::world::{FaultSource, Simulation};
 
 #[doc(hidden)]
 pub use Instrumentation as Look;
 
-const REPORTED_LINES: usize = 40;
+const REPORTED_LINES: usize = 30;
+
+/// The characters in a line of a report, without its indentation.
+const REPORT_WIDTH: usize = 116;
+
+/// A longer description of a violation is shortened in the middle.
+const DESCRIPTION_LINES_MAX: usize = 16;
 
 /// How a run is observed. None of this changes what happens.
 #[derive(Clone, Copy, Debug)]
@@ -93,7 +100,7 @@ pub struct Failure {
     pub header: String,
     /// The faults until then.
     pub counters: Counters,
-    /// The last log lines of the nodes involved, if logging was enabled.
+    /// If logging was enabled: the state of each member, and the last log lines of those involved.
     pub lines: Vec<String>,
     /// The run.
     pub run: Run,
@@ -163,21 +170,20 @@ fn execute(
         .coverage
         .marks
         .add_reached(&simulation.checks.model.marks);
+    let ids = simulation.node_ids();
+    simulation.ctx.log.rewrite(|line| simplify(line, &ids));
     let failure = violation.map(|violation| Failure {
         step: simulation.ctx.trace.steps(),
         time: simulation.ctx.now,
         header,
-        lines: simulation
-            .ctx
-            .log
-            .last(&violation.nodes, REPORTED_LINES)
-            .into_iter()
-            .map(str::to_owned)
-            .collect(),
+        lines: context_lines(&simulation, &violation.nodes),
         run: name,
         counters: simulation.ctx.faults.counters.clone(),
         replay,
-        violation,
+        violation: Violation {
+            what: simplify(&violation.what, &ids),
+            ..violation
+        },
     });
     let plan = simulation.plan();
     let report = Report {
@@ -196,6 +202,19 @@ fn execute(
         failure,
     };
     (report, plan)
+}
+
+fn context_lines(simulation: &Simulation, nodes: &[usize]) -> Vec<String> {
+    let events = simulation.ctx.log.last(nodes, REPORTED_LINES);
+    // Logging is off, or a drill has failed before the members started.
+    if events.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = simulation.describe_members();
+    lines.push(String::new());
+    lines.push("last events, by step and time (< is an input, > an output)".to_owned());
+    lines.extend(events.into_iter().map(str::to_owned));
+    lines
 }
 
 /// The command that replays `run`.
@@ -219,32 +238,32 @@ pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{} does not hold in {}", self.violation.id, self.run)?;
-        writeln!(f, "  at step {}, true time {}", self.step, self.time)?;
-        let nodes: Vec<_> = self
-            .violation
-            .nodes
-            .iter()
-            .map(|n| format!("n{n}"))
-            .collect();
-        writeln!(
-            f,
-            "  nodes: {}",
-            if nodes.is_empty() {
-                "-".to_owned()
-            } else {
-                nodes.join(" ")
-            }
-        )?;
-        writeln!(f, "  {}", self.violation.what)?;
-        writeln!(f, "with")?;
-        for line in self.header.lines() {
-            writeln!(f, "  {line}")?;
+        if let Some(promise) = self.violation.promise() {
+            writeln!(f, "  {promise}")?;
         }
-        writeln!(f, "  faults injected: {}", self.counters)?;
-        if !self.lines.is_empty() {
-            writeln!(f, "last events")?;
-            for line in &self.lines {
-                writeln!(f, "  {line}")?;
+        writeln!(f, "\nat step {}, true time {}", self.step, self.time)?;
+        let mut description = wrap(&self.violation.what, REPORT_WIDTH);
+        if description.len() > DESCRIPTION_LINES_MAX {
+            let half = DESCRIPTION_LINES_MAX / 2;
+            let omission = "… (`show` prints all of this)".to_owned();
+            description.splice(half..description.len() - half, [omission]);
+        }
+        // The header begins with the version and the cluster. A replay prints its other parameters.
+        let mut setup = Vec::from_iter(self.header.lines().take(2).map(str::to_owned));
+        setup.extend(wrap(
+            &format!("faults injected: {}", self.counters),
+            REPORT_WIDTH,
+        ));
+        for section in [&description, &self.lines, &setup] {
+            for line in section {
+                writeln!(
+                    f,
+                    "{}",
+                    format!("  {}", clip(line, REPORT_WIDTH)).trim_end()
+                )?;
+            }
+            if !section.is_empty() {
+                writeln!(f)?;
             }
         }
         write!(f, "replay: {}", self.replay)
@@ -256,3 +275,49 @@ pub use self::{
     plan_replay_command as replay_plan, replay_command as replay, run_and_record as planned,
     run_plan_and_record as replanned,
 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::trace::log::FAILURE_LOG_LINES;
+
+    #[test]
+    fn a_failure_fits_a_terminal_and_gives_each_member_one_name() {
+        let instrumentation = Instrumentation {
+            lines: FAILURE_LOG_LINES,
+            mark: Some(Mark::OlderTermCommitted),
+            ..Instrumentation::default()
+        };
+        let mut reports = (1..20).map(|seed| {
+            run(
+                format!("figure8:{seed}").parse().expect("a run"),
+                instrumentation,
+            )
+        });
+        let mut failure = reports
+            .find_map(|it| it.failure)
+            .expect("a seed reaches the mark");
+        failure.violation = Violation::new("R1", &[], "a long description ".repeat(500));
+        let text = failure.to_string();
+        let lines = Vec::from_iter(text.lines());
+        assert_eq!(lines[1], "  No term has two leaders.");
+        assert!(
+            lines.len() < 80 && lines.iter().all(|it| it.chars().count() < 120),
+            "{text}"
+        );
+        let is_id = |word: &str| word.len() >= 15 && word.chars().all(|it| it.is_ascii_hexdigit());
+        assert!(
+            !text.contains("NodeId") && !text.split([' ', 'n']).any(is_id),
+            "{text}"
+        );
+        let column = lines
+            .iter()
+            .find_map(|it| it.find("  role  "))
+            .expect("a table");
+        let leaders = lines
+            .iter()
+            .filter(|it| it.find("  leader  ") == Some(column));
+        assert!(leaders.count() >= 1, "{text}");
+        assert!(text.ends_with(&replay_command(failure.run)), "{text}");
+    }
+}

@@ -347,7 +347,14 @@ pub fn check_unreadable_tail(node_index: usize, recovered: &Image, intact: &Imag
     let knows_of_loss = recovered.repair_through.is_some();
     let is_safe = recovered == intact || knows_of_loss;
     ensure(is_safe, "R11", &[node_index], || {
-        format!("n{node_index} recovers {recovered:?} instead of {intact:?} and requests no repair")
+        let [recovered, intact] = [recovered, intact].map(|it| {
+            let HardState { term, vote } = it.hard_state;
+            format!(
+                "term {term}, the vote {vote:?} and a log through {}",
+                it.last()
+            )
+        });
+        format!("n{node_index} recovers {recovered} instead of {intact}, and requests no repair")
     })
 }
 

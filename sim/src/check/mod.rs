@@ -7,6 +7,8 @@
 //!   [`ledger`]. The file's `RULES` table says when each rule runs, such as after each commit.
 //! * **Tests**, with one history that violates the property and one that is just legal.
 //!
+//! Each ID also has a sentence in `promises.txt`, with which the report of a failure begins.
+//!
 //! [`liveness::check_no_pending_writes`] is a small example. State kept between steps lives in
 //! [`Checks`]. The [`world`](crate::world) calls some checkers directly, and itself reports
 //! whatever stops a run, such as a member that cannot start (R11). [`blackbox`] runs once at the
@@ -463,7 +465,9 @@ impl Checks {
             Input::HistoryEvicted { through } => {
                 self.machines[node_index].lost.on_evicted(*through)
             }
-            Input::SnapshotReceived { store } => self.inherit_lost_history(node_index, store),
+            Input::SnapshotReceived { store } => {
+                lost_history::inherit(&mut self.machines, node_index, store)
+            }
             Input::DiskPressure(is_short) => record.is_under_pressure = *is_short,
             Input::Propose { request, command } => {
                 if self.enabled {

@@ -23,6 +23,14 @@ impl Violation {
             what,
         }
     }
+
+    /// The property in one sentence.
+    pub(crate) fn promise(&self) -> Option<&'static str> {
+        let mut rows = include_str!("promises.txt")
+            .lines()
+            .filter_map(|it| it.split_once(' '));
+        rows.find_map(|(id, promise)| (id == self.id).then(|| promise.trim_start()))
+    }
 }
 
 impl fmt::Display for Violation {

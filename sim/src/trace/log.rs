@@ -65,6 +65,15 @@ impl Log {
         }
     }
 
+    /// Changes the text of every line.
+    pub(crate) fn rewrite(&mut self, change: impl Fn(&str) -> String) {
+        if let Self::Keep(_, lines) = self {
+            lines
+                .iter_mut()
+                .for_each(|line| line.text = change(&line.text));
+        }
+    }
+
     /// The last `count` lines that concern `nodes`, or any node if `nodes` is empty.
     #[must_use]
     pub fn last(&self, nodes: &[usize], count: usize) -> Vec<&str> {
@@ -100,6 +109,10 @@ pub(crate) fn input_line(node_index: usize, input: &Input) -> String {
         Input::HistoryRead { slice, events } | Input::HistoryReadFor { slice, events, .. } => {
             format!("n{node_index} < slice {slice}: {}", events.is_ok())
         }
+        Input::Propose { request, command } => {
+            let (description, _) = labels::command(command);
+            format!("n{node_index} < {request} {description}")
+        }
         Input::CacheView(_) => format!("n{node_index} < cache a view"),
         _ => format!("n{node_index} < {input:?}"),
     }
@@ -116,12 +129,13 @@ pub(crate) fn output_line(node_index: usize, output: &Output) -> String {
             to,
             message: PeerMessage::Raft(message),
         } => {
-            format!("n{node_index} > {to} @{} {:?}", message.term, message.body)
+            format!("n{node_index} > {to} @{} {}", message.term, message.body)
         }
         Output::Checkpoint(changes) => format!("n{node_index} > checkpoint of {}", changes.applied),
         Output::Reply { request, result } => {
             let result = result.clone().map(Reply::into_response);
-            format!("n{node_index} > {request} {result:?}")
+            let (description, _) = labels::response(&result);
+            format!("n{node_index} > {request} {description}")
         }
         Output::WatchUpdate(it) => {
             let update = labels::v3_update(&it.update);

@@ -6,6 +6,7 @@ pub mod event;
 mod hash;
 pub mod labels;
 pub mod log;
+pub(crate) mod readable;
 pub mod timeline;
 
 pub use hash::*;

@@ -88,7 +88,7 @@ impl Simulation {
         let local = self.nodes[to].clock.read(self.ctx.now);
         self.checks.set_clock(to, local);
         let process = self.nodes[to].running_mut();
-        let description = || format!("n{to} < n{from} @{} {:?}", message.term, message.body);
+        let description = || format!("n{to} < n{from} @{} {}", message.term, message.body);
         self.ctx.log(&[to, from], description);
         self.watchdog.on_message(self.ctx.now, to, from);
         let replica = &process.replica;

@@ -34,6 +34,7 @@ mod roster;
 mod session;
 mod storage;
 mod streams;
+mod summary;
 mod timeline;
 mod transfers;
 mod unknown_peers;
