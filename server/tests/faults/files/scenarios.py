@@ -26,7 +26,7 @@ FLAGS = [
 # Large enough to close a slice of history, which happens at an eighth of --history-bytes.
 SLICE = "s" * 40_000
 BUMP = 1_000_000
-# Seconds without a file operation after which background work counts as finished.
+# Seconds without a change to a file after which background work counts as finished.
 QUIET = 0.3
 
 

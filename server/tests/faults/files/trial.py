@@ -79,7 +79,9 @@ class Trial:
         point = self._count(operation) if self.is_armed else None
         if point and operation.kind not in READS:
             self.collect_images(f"before {point}")
-        self.active_at = time.monotonic()
+        # Two threads of an idle member each check twice a second that their files are in place.
+        if operation.kind not in READS:
+            self.active_at = time.monotonic()
         self.later_changes += self.has_fired and operation.kind not in READS | {"sync"}
         if point and point == self.point:
             self.has_fired = True
