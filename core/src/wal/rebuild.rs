@@ -10,10 +10,13 @@ use super::files::Files;
 use super::frame;
 use super::list::List;
 use super::record::{EMPTY_BYTES, Kind};
+use super::seals::Seals;
 use super::segment::{Listed, SegmentImage, generation_of, segment_name};
 
 /// Returns `None` unless the segments are readable, and show where the log ends.
 pub(super) fn rebuild_list<F: Files>(files: &F) -> Option<List> {
+    // Without the seals, more than one file is lost, as in a copy that was interrupted.
+    Seals::load(files).newest?;
     let names = files.list().ok()?;
     let mut generations = Vec::from_iter(names.iter().filter_map(|name| generation_of(name)));
     generations.sort_unstable();
@@ -35,7 +38,7 @@ pub(super) fn rebuild_list<F: Files>(files: &F) -> Option<List> {
         let is_closed = last.kind == Kind::Close;
         match start {
             // The log went on in a segment that is gone or empty, or this one is truncated.
-            None if is_closed || image.bytes.len() < end + EMPTY_BYTES => return None,
+            None if is_closed || is_truncated(&image, generation, end) => return None,
             Some(next) if !is_closed || last.after != next => break,
             Some(_) | None => {}
         }
@@ -49,4 +52,15 @@ pub(super) fn rebuild_list<F: Files>(files: &F) -> Option<List> {
         segments,
         held: None,
     })
+}
+
+/// Whether the file has lost its end, which may have had records after the offset `end`. Only the
+/// list knew its length, but every write leaves room for a closing record, even an interrupted one.
+fn is_truncated(image: &SegmentImage, generation: u64, end: usize) -> bool {
+    let used = if frame::begins(&image.bytes, generation, end) {
+        frame::claimed_end(&image.bytes, generation, end)
+    } else {
+        end
+    };
+    image.bytes.len() < used.saturating_add(EMPTY_BYTES)
 }

@@ -583,3 +583,23 @@ fn a_lost_segment_list_is_rebuilt_only_with_every_write() {
         }
     }
 }
+
+/// An interrupted copy ends inside a segment, and lacks the list, whose name sorts later.
+#[test]
+fn a_lost_segment_list_does_not_hide_a_truncated_segment() {
+    let (mut wal, mut states) = (new_wal(), vec![Log::default()]);
+    append(&mut wal, &mut states, 1, 1..2);
+    seal(&mut wal, states.last_mut().unwrap());
+    append(&mut wal, &mut states, 2, 2..3);
+    let mut original = wal.into_files();
+    original.lose(SEGMENT_LIST);
+    assert!(Wal::salvage(original.clone(), TINY_LIMITS).is_ok());
+
+    for length in 0..=last_used_offset(&original, FIRST_SEGMENT) {
+        let mut files = original.clone();
+        files.cut(FIRST_SEGMENT, length);
+        assert!(Wal::salvage(files, TINY_LIMITS).is_err(), "at {length}");
+    }
+    original.lose(SEALS);
+    assert!(Wal::salvage(original, TINY_LIMITS).is_err());
+}
