@@ -2,7 +2,9 @@
 //!
 //! A leader hands over by itself only once its [`Reason`] has lasted for a wait, which is longer
 //! after a recent handover. Shutdown and a full disk need no wait: a stopping member never leads
-//! again, and a leader with a full disk chooses no member that has reported one.
+//! again, and a leader with a full disk chooses no member that has reported one. The wait for a
+//! stalled disk never grows, because nothing may commit meanwhile. A member takes over only once
+//! its own disk has the whole log.
 
 use crate::time::{Duration, Instant};
 
@@ -17,8 +19,8 @@ pub(super) enum Reason {
     Priority,
     /// The leader cannot read its snapshot.
     UnreadableSnapshot,
-    /// The leader is throttled, or its disk is stalled. Load that causes this moves along with
-    /// leadership, so the member that *takes* over counts the handover.
+    /// The leader is throttled. Load that causes this moves along with leadership, so the member
+    /// that *takes* over counts the handover.
     Slow,
 }
 

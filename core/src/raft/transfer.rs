@@ -93,11 +93,11 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership if a write has been in flight for the wait of the backoff. The peers
-    /// are then committing without this disk, so one of them makes a better leader.
+    /// Transfers leadership if a write has been in flight for an election timeout. The peers are
+    /// then committing without this disk, so one of them makes a better leader.
     pub(super) fn maybe_hand_over_stalled(&mut self, now: Instant) {
         let since = self.durability.writing_since();
-        if since.is_some_and(|since| self.slow_backoff.allows(now, since)) {
+        if since.is_some_and(|since| now.since(since) >= self.config.election_timeout) {
             self.transfer_to_best_voter(now);
         }
     }

@@ -87,6 +87,19 @@ fn a_stalled_follower_responds_to_the_keepalives_of_all_clients() {
 }
 
 #[test]
+fn a_stalled_leader_hands_over_as_soon_if_it_has_just_taken_over() {
+    let (mut cluster, ..) = start();
+    for _ in 0..3 {
+        let stalled = cluster.leader();
+        stall(&mut cluster, stalled);
+        cluster.run_for(millis(1400));
+        assert_ne!(cluster.leader(), stalled);
+        recover(&mut cluster, stalled);
+        cluster.run_for(seconds(2));
+    }
+}
+
+#[test]
 fn a_stalled_leader_keeps_renewing_a_lease_through_its_successor() {
     let (mut cluster, stalled, other) = start();
     stall(&mut cluster, stalled);
