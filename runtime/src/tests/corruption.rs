@@ -8,7 +8,7 @@ use quorate_core::EndReason;
 use super::directory::refusal;
 use super::*;
 use quorate_storage::disk::{Disk, Limits, unless_missing};
-use quorate_storage::testing::{Corruption, files_below};
+use quorate_storage::testing::{Corruption, copy_tree, files_below};
 
 const SAMPLED: u64 = 24;
 
@@ -252,6 +252,20 @@ async fn a_stop_repairs_truncated_files() {
         let (node, _running) = open(scratch.path()).await;
         assert_eq!(contents(&node).await, expected, "{name}");
     }
+}
+
+#[tokio::test]
+async fn a_stop_repairs_tables_that_an_older_copy_has_replaced() {
+    let (scratch, _, running) = open_new().await;
+    running.stop().await.expect("a clean shutdown");
+    let tables = scratch.path().join("tables.1");
+    let older = Scratch::copy_of(&tables);
+    let (node, running) = open_with_a_stored_value(&scratch, &DiskSpace::default()).await;
+    let expected = contents(&node).await;
+    copy_tree(older.path(), &tables).expect("copied");
+    running.stop().await.expect("a clean shutdown");
+    let (node, _running) = open(scratch.path()).await;
+    assert_eq!(contents(&node).await, expected);
 }
 
 #[tokio::test]

@@ -28,6 +28,10 @@ pub trait Rows: Send + Sync {
     fn sync_deletions(&self) -> io::Result<()>;
     /// Whether background compaction has ended with an error. Only reopening restarts it.
     fn is_poisoned(&self) -> bool;
+    /// Whether older copies have replaced its files, so that a start would lack checkpoints.
+    fn is_rolled_back(&self) -> bool {
+        false
+    }
     /// The current sizes.
     fn stats(&self) -> Stats;
 }

@@ -154,6 +154,10 @@ impl Tables {
         self.rows.take_merged()
     }
 
+    pub(crate) fn is_rolled_back(&self) -> bool {
+        self.rows.is_rolled_back()
+    }
+
     pub(crate) fn is_poisoned(&self) -> bool {
         self.rows.is_poisoned()
     }

@@ -86,13 +86,14 @@ impl Drop for Scratch {
     }
 }
 
-fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+/// Copies a directory's contents into another, over any files of the same names.
+pub fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         let found = entry.metadata()?;
         if found.is_dir() {
-            fs::create_dir(&target)?;
+            fs::create_dir_all(&target)?;
             copy_tree(&entry.path(), &target)?;
         } else if found.blocks() == 0 {
             // Keep sparse files sparse: the table store's journal is a 64 MiB hole.
@@ -375,6 +376,10 @@ impl Rows for ScarceRows {
 
     fn sync_deletions(&self) -> io::Result<()> {
         self.0.sync_deletions()
+    }
+
+    fn is_rolled_back(&self) -> bool {
+        self.0.is_rolled_back()
     }
 
     fn is_poisoned(&self) -> bool {

@@ -180,6 +180,12 @@ impl Rows for Fjall {
         self.database.persist(PersistMode::Buffer).is_err()
     }
 
+    fn is_rolled_back(&self) -> bool {
+        // fjall switches manifests on disk before it does in memory, so memory is read first.
+        let used = self.state.tree.current_version().id();
+        verify::manifest_number(self.state.path()).is_some_and(|stored| stored < used)
+    }
+
     fn stats(&self) -> Stats {
         Stats {
             bytes: self.state.disk_space(),

@@ -84,6 +84,11 @@ pub(in crate::os) fn files(directory: &Path) -> Result<Vec<RowFile>, StartError>
     }
 }
 
+/// The manifest that a start would use, if the keyspace's `current` is readable.
+pub(super) fn manifest_number(keyspace: &Path) -> Option<u64> {
+    Cursor(&fs::read(keyspace.join("current")).ok()?).u64()
+}
+
 /// Whether the file's name is a number, written as fjall writes it.
 pub(super) fn is_numbered(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();

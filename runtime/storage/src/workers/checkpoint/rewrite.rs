@@ -52,6 +52,14 @@ impl Checkpointer {
         self.scrubber.suspect_tables();
     }
 
+    /// The scrub cannot find an older copy of the tables, since all its checksums match.
+    pub(super) fn check_for_rollback(&self) {
+        if self.tables.as_ref().is_some_and(Tables::is_rolled_back) {
+            let what = format!("{}: replaced by an older copy", self.directory.display());
+            self.shared.note_corruption(Part::Tables, &what);
+        }
+    }
+
     /// Repairs from `store` what would keep a stopping member from starting again, and returns the
     /// last entry of the checkpoint. History is left to that start.
     pub(in crate::workers) fn finish(&mut self, store: &Store) -> Result<Index, String> {
@@ -61,6 +69,7 @@ impl Checkpointer {
         if values.needs_repair() || self.tables.as_ref().is_none_or(Tables::is_poisoned) {
             self.scrubber.suspect_tables();
         }
+        self.check_for_rollback();
         self.scrubber.finish(&self.shared, &self.directory)?;
         if (self.needs_rewrite() || values.report_corruption().0 > 0)
             && let Err(what) = self.rewrite_now(store)

@@ -139,6 +139,9 @@ impl Checkpointer {
         if self.tables.as_ref().is_some_and(Tables::is_poisoned) {
             self.scrubber.suspect_tables();
         }
+        if self.scrubber.is_listing_due(now) {
+            self.check_for_rollback();
+        }
         (self.scrubber).step(now, &self.shared, &self.directory, self.summary.slices());
         let is_waiting = (self.maintenance.retry_at).is_some_and(|at| now < at);
         if !self.track_snapshots() {

@@ -143,6 +143,11 @@ impl Scrubber {
         }
     }
 
+    /// Whether a step at `now` would list the directories.
+    pub(super) fn is_listing_due(&self, now: Instant) -> bool {
+        now >= self.next_step && self.steps + 1 == STEPS_PER_LISTING
+    }
+
     fn begin_pass(
         &mut self,
         now: Instant,
