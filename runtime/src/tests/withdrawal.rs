@@ -47,6 +47,18 @@ async fn a_member_that_loses_only_its_log_saves_every_write_in_a_checkpoint() {
 }
 
 #[tokio::test]
+async fn a_directory_without_its_segment_list_is_saved_with_every_write() {
+    let (scratch, node, running) = open_new().await;
+    fill(&node, 0, 10, &mut Contents::new()).await;
+    let status = node.view().await.expect("the member runs").status;
+    running.stop().await.expect("a clean shutdown");
+    fs::remove_file(scratch.path().join("wal/wal.segments")).expect("removed");
+    let state = read_stopped(scratch.path(), Scratch::new().path()).expect("it has data");
+    assert_eq!(state.log_error, None);
+    assert_eq!(state.snapshot.revision(), status.revision);
+}
+
+#[tokio::test]
 async fn a_member_resumes_once_its_moved_files_are_back() {
     // The large write needs a new segment, so it fails in the log's own code.
     for (name, value_bytes) in [

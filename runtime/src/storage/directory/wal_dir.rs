@@ -350,13 +350,15 @@ pub(super) fn log_in(path: &Path) -> Option<PathBuf> {
     path.canonicalize().ok().filter(|_| !is_empty)
 }
 
+/// Reads as much as a start would.
 pub(super) fn read_log(directory: &Path) -> Result<Recovered, WalError> {
     let files = Directory::new(directory.to_owned(), Os::disk());
-    Ok(Wal::recover(files, WalLimits::default())?.1)
+    Ok(Wal::salvage(files, WalLimits::default())?.1)
 }
 
 fn is_intact(directory: &Path) -> bool {
-    read_log(directory).is_ok_and(|log| log.damage.is_none())
+    let files = Directory::new(directory.to_owned(), Os::disk());
+    Wal::recover(files, WalLimits::default()).is_ok_and(|(_, log)| log.damage.is_none())
 }
 
 fn owner_of(log: &Path) -> Option<PathBuf> {
