@@ -255,17 +255,19 @@ async fn a_stop_repairs_truncated_files() {
 }
 
 #[tokio::test]
-async fn a_stop_repairs_tables_that_an_older_copy_has_replaced() {
-    let (scratch, _, running) = open_new().await;
-    running.stop().await.expect("a clean shutdown");
-    let tables = scratch.path().join("tables.1");
-    let older = Scratch::copy_of(&tables);
-    let (node, running) = open_with_a_stored_value(&scratch, &DiskSpace::default()).await;
-    let expected = contents(&node).await;
-    copy_tree(older.path(), &tables).expect("copied");
-    running.stop().await.expect("a clean shutdown");
-    let (node, _running) = open(scratch.path()).await;
-    assert_eq!(contents(&node).await, expected);
+async fn a_stop_repairs_files_that_an_older_copy_has_overwritten() {
+    for name in ["tables.1", "wal", "."] {
+        let (scratch, _, running) = open_new().await;
+        running.stop().await.expect("a clean shutdown");
+        let directory = scratch.path().join(name);
+        let older = Scratch::copy_of(&directory);
+        let (node, running) = open_with_a_stored_value(&scratch, &DiskSpace::default()).await;
+        let expected = contents(&node).await;
+        copy_tree(older.path(), &directory).expect("copied");
+        running.stop().await.expect("a clean shutdown");
+        let (node, _running) = open(scratch.path()).await;
+        assert_eq!(contents(&node).await, expected, "{name}");
+    }
 }
 
 #[tokio::test]

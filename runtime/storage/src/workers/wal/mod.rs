@@ -177,7 +177,8 @@ impl WalWriter {
                  entries, which `quoratectl snapshot save --data-dir` can save"
             ));
         }
-        if let Err(error) = self.log.files().check_presence() {
+        let present = self.log.files().check_presence();
+        if let Err(error) = present.and_then(|()| self.verify_records()) {
             self.on_corruption(&error);
         }
         if self.shared.is_corrupt(Part::Log) {
@@ -188,6 +189,24 @@ impl WalWriter {
             return Err("its log is corrupt, and cannot be replaced by a checkpoint".to_owned());
         }
         Ok(())
+    }
+
+    /// Reads the whole log, as the next start will. That finds files that were overwritten in
+    /// place. The page cache shows those too, so it stays.
+    fn verify_records(&self) -> Result<(), WalError> {
+        if self.needs_recovery || self.shared.is_corrupt(Part::Log) {
+            return Ok(());
+        }
+        self.log.files().take_inconclusive();
+        let bytes = self.shared.layout.disk().limits().scrub_step_bytes;
+        let verified = self.log.begin_scrub(bytes).and_then(|mut scrub| {
+            while self.log.scrub(&mut scrub)? {}
+            Ok(())
+        });
+        if self.log.files().take_inconclusive() {
+            return Ok(());
+        }
+        verified
     }
 
     /// Scrubs a piece, and fails only for corruption. Another error ends the pass over the log.
