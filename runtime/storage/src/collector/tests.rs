@@ -9,6 +9,7 @@ use quorate_core::store::{Operation, RowKind, Settings, SliceReader, Store};
 use quorate_core::wal;
 
 use super::*;
+use crate::disk::{Disk, Limits};
 use crate::files::Directory;
 use crate::history::{self, index};
 use crate::load::{load, load_with};
@@ -587,4 +588,23 @@ fn the_repair_of_a_live_value_reads_no_older_slice() {
         );
     }
     assert_eq!((member.check(), member.lost_slices()), (Ok(()), 0));
+}
+
+/// The seed `v3-swarm:52563552631090` rewrote such files without end.
+#[test]
+fn small_files_that_cannot_be_combined_start_no_collection() {
+    let usual = Limits::default().value_file_bytes;
+    for (value_file_bytes, expected) in [(usual, 1), (VALUE_BYTES, 0)] {
+        let limits = Limits {
+            value_file_bytes,
+            ..Limits::default()
+        };
+        let (scratch, disk) = (Scratch::new(), Disk::new(Os, limits));
+        let values = Arc::new(Values::open(&disk, scratch.path()).expect("opens"));
+        let mut writer = Writer::new(&values);
+        let reference = ValueRef::new(1, &value(1)).expect("a short value");
+        writer.add(reference, &value(1));
+        writer.finish().expect("written");
+        assert_eq!(values.usage(), (VALUE_BYTES, expected));
+    }
 }

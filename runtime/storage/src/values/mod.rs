@@ -42,6 +42,9 @@ use crate::sync::lock;
 /// The subdirectory of the tables that has the value files. It is created with the first of them.
 pub const DIRECTORY: &str = "values";
 
+/// Files are worth combining if this many fit into one. With the default limits, all small ones do.
+const COMBINED_FILES_MIN: u64 = 32;
+
 /// Identifies a value. The hash is not cryptographic, but each write has a v2 index of its own, so
 /// clients cannot make two IDs collide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -59,7 +62,7 @@ pub(crate) struct ValueRef {
 }
 
 impl ValueRef {
-    fn new(index: u64, value: &[u8]) -> Option<Self> {
+    pub(crate) fn new(index: u64, value: &[u8]) -> Option<Self> {
         let hash = xxh3_64(value);
         Some(Self {
             id: ValueId { index, hash },
@@ -321,11 +324,15 @@ impl Values {
         self.lock().index.len()
     }
 
-    /// The size of all values in the files, and the number of small files.
+    /// The size of all values in the files, and the number of small files that a collection would
+    /// combine. Counting any others would start one collection after the other.
     pub fn usage(&self) -> (u64, usize) {
+        let limits = self.disk.limits();
+        let combined_bytes = limits.value_file_bytes.min(limits.collection_batch_bytes);
         let state = self.lock();
         let sizes = state.files.values().map(|file| file.bytes);
         let small = sizes.clone().filter(|bytes| ValueFile::is_small(*bytes));
+        let small = small.filter(|bytes| *bytes < combined_bytes / COMBINED_FILES_MIN);
         (sizes.sum(), small.count())
     }
 
