@@ -133,8 +133,12 @@ fn a_checkpoint_is_saved_without_its_log() {
     put(&server, &["/a?value=first", "/b?value=last"]);
     server.signal_and_wait(Signal::TERM);
     let (log, segments) = (ctl.path("data/wal"), ctl.path("data/wal/wal.segments"));
+    // The list alone can be rebuilt from the other files, so no write is missing.
+    fs::write(segments, "corrupt").unwrap();
+    let (_, warning) = ctl.run("snapshot save --data-dir=data backup");
+    assert!(!warning.contains("last writes may be missing"), "{warning}");
     let losses: [&dyn Fn() -> std::io::Result<()>; 3] = [
-        &|| fs::write(&segments, "corrupt"),
+        &|| fs::remove_file(log.join("wal.seals")),
         &|| fs::remove_dir_all(&log),
         &|| std::os::unix::fs::symlink(ctl.path("unmounted"), &log),
     ];
