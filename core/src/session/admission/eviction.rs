@@ -10,8 +10,8 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use super::{
-    AccountId, Admission, AdmissionOutput, Connection, GUESTS_LEVEL, OVERDUE, QueuePlace, Usage,
-    Waiter,
+    AccountId, Admission, AdmissionOutput, Connection, Freed, GUESTS_LEVEL, OVERDUE, QueuePlace,
+    Usage, Waiter,
 };
 use crate::time::{Duration, Instant};
 
@@ -310,6 +310,10 @@ impl<H: Clone, W> Admission<H, W> {
             return;
         };
         let (id, bytes, waited) = (waiter.account, waiter.bytes, now.since(waiter.since));
+        usage.freed = Freed {
+            owner: Some(self.connection(id).owner),
+            ..Freed::default()
+        };
         let lane = self.queue.range(head..).skip(1);
         let lane = lane.take_while(|(place, _)| place.lane == head.lane);
         let lane_bytes: usize = lane.map(|(_, it)| it.bytes).sum();
@@ -552,11 +556,15 @@ impl<H: Clone, W> Admission<H, W> {
     }
 
     /// What `usage` would be after evicting `candidate`. One that is already leaving frees nothing.
-    fn usage_without(&self, now: Instant, usage: Usage, candidate: &Candidate) -> Usage {
+    fn usage_without(&self, now: Instant, mut usage: Usage, candidate: &Candidate) -> Usage {
         let (id, connection) = (candidate.account, self.connection(candidate.account));
         if self.is_leaving(now, id) || self.is_leaving(now, connection.account) {
             return usage;
         }
+        if usage.freed.owner == Some(connection.owner) {
+            usage.freed.owner_bytes += candidate.bytes;
+        }
+        usage.freed.upload_bytes += self.accounts[id.0].upload_bytes;
         usage.without(connection, candidate.bytes)
     }
 

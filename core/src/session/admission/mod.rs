@@ -158,6 +158,17 @@ struct Usage {
     trusted: usize,
     /// The part of `trusted` in established connections.
     established: usize,
+    /// Only in a search for a waiting charge.
+    freed: Freed,
+}
+
+/// The memory of a search's victims that, once free, gives the waiting charge a higher level.
+#[derive(Clone, Copy, Debug, Default)]
+struct Freed {
+    /// The owner of the charge, and the bytes of its own victims.
+    owner: Option<usize>,
+    owner_bytes: usize,
+    upload_bytes: usize,
 }
 
 /// A user, or the address of connections that have none.
@@ -644,7 +655,7 @@ impl<H: Clone, W> Admission<H, W> {
         let above_own = if is_brief && is_modest && is_tiny {
             above(usage.all(), 16)
         } else if self.accounts[id.0].upload_bytes > 0
-            || kind == ChargeKind::Upload && self.upload_bytes == 0
+            || kind == ChargeKind::Upload && self.upload_bytes <= usage.freed.upload_bytes
         {
             above(usage.all(), 15)
         } else if is_brief {
@@ -663,7 +674,9 @@ impl<H: Clone, W> Admission<H, W> {
             // and `level` for the memory in `held`, which leaves out guests and, for a stream,
             // other connections that are not established. The table's half levels (12.5 and 13.5)
             // add `small_bytes`, which is half a sixteenth.
-            let owner_is_below_half = self.owners[connection.owner].bytes + bytes <= self.level(8);
+            let owned = self.owners[connection.owner].bytes;
+            let owner_is_below_half =
+                owned.saturating_sub(usage.freed.owner_bytes) + bytes <= self.level(8);
             let is_keepalive = kind == ChargeKind::Keepalive;
             let is_returning = is_keepalive && connection.has_kept_alive;
             let held = match (kind.is_lasting(), connection.is_established) {
@@ -842,6 +855,42 @@ mod tests {
             assert!(place.is_ok());
             let first = admission.poll(start + waited).pop_front();
             assert!(matches!(first, Some(AdmissionOutput::Evict(it)) if it.measure == expected));
+        }
+    }
+
+    #[test]
+    fn a_stalled_request_is_evicted_if_the_waiter_fits_only_at_the_level_that_it_then_gets() {
+        const MIB: usize = 1 << 20;
+        // Without the stalled request, the owner has under half of the budget, or no other upload
+        // is in progress.
+        for (kind, others_bytes, stalled_bytes) in [
+            (ChargeKind::Lasting, 8 * MIB, 4 * MIB),
+            (ChargeKind::Upload, 10 * MIB, 2 * MIB),
+        ] {
+            let now = Instant::default();
+            let mut admission = Admission::<&str, ()>::new(16 * MIB, Duration::ZERO);
+            let [other, stalled, waiter] =
+                [("a", "other"), ("b", "stalled"), ("b", "waiter")].map(|(address, name)| {
+                    let connection = admission.open_connection(now, &address.into(), address);
+                    admission.trust(connection, None);
+                    admission.open_request(connection, name)
+                });
+            assert!(admission.take(now, other, ChargeKind::Lasting, others_bytes));
+            assert!(admission.take(now, stalled, kind, stalled_bytes));
+            admission.await_client(now, stalled);
+            assert!(admission.wait(now, waiter, kind, 5 * MIB, ()).is_ok());
+
+            let now = now + OVERDUE;
+            let first = admission.poll(now).pop_front();
+            let is_evicted =
+                matches!(first, Some(AdmissionOutput::Evict(it)) if it.handle == "stalled");
+            assert!(is_evicted, "{kind:?}");
+            admission.close(now, stalled);
+            let next = admission.poll(now).pop_front();
+            assert!(
+                matches!(next, Some(AdmissionOutput::Granted(()))),
+                "{kind:?}"
+            );
         }
     }
 
