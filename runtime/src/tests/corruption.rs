@@ -343,6 +343,9 @@ async fn stray_files_among_the_tables_are_kept_and_do_not_stop_a_start() {
     let names = [
         "notes.txt",
         "copy.jnl",
+        ".stray",
+        "keyspaces/0/blobs",
+        "keyspaces/1/blobs/notes.txt",
         "keyspaces/.rsync-partial/7",
         "keyspaces/0/tables/.7.Xa3kQz",
         "keyspaces/1/tables/.7.Xa3kQz",

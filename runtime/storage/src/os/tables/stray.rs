@@ -30,6 +30,8 @@ pub(super) fn set_aside(store: &Path) -> io::Result<()> {
         !KEYSPACE_NAMES.iter().any(|it| path.ends_with(it))
     })?;
     for name in KEYSPACE_NAMES {
+        // fjall would read that as its directory of large values, which the tables do not use.
+        move_entries(store, &keyspaces.join(name), |path| path.ends_with("blobs"))?;
         // An unlisted table is left over from an interrupted checkpoint or compaction, and fjall
         // deletes it.
         let tables = keyspaces.join(name).join(TABLES);
@@ -48,12 +50,16 @@ fn move_entries(store: &Path, directory: &Path, is_stray: fn(&Path) -> bool) -> 
         if !is_stray(&from) {
             continue;
         }
-        let mut to = store.join(STRAY).join(entry.file_name());
+        let mut aside = store.join(STRAY);
+        while aside.symlink_metadata().is_ok() && !aside.is_dir() {
+            aside.as_mut_os_string().push("~");
+        }
+        let mut to = aside.join(entry.file_name());
         while to.symlink_metadata().is_ok() {
             to.as_mut_os_string().push("~");
         }
         let moved = Os
-            .make_directory(&store.join(STRAY))
+            .make_directory(&aside)
             .and_then(|()| fs::rename(&from, &to));
         moved.map_err(|error| {
             let what = format!(
