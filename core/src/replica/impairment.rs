@@ -190,7 +190,7 @@ impl Replica {
         self.assess_fitness(now);
     }
 
-    /// Assesses a member anew whose withdrawal has ended, and gives it time to find a leader.
+    /// Clears the impairment after a withdrawal, and gives the member time to find a leader.
     pub(super) fn reset_fitness(&mut self, now: Instant) {
         self.fitness = Fitness {
             is_corrupt: self.fitness.is_corrupt,

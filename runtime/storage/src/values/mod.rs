@@ -120,7 +120,7 @@ pub(crate) struct FileState {
     pub(crate) indexes: Option<RangeInclusive<u64>>,
 }
 
-/// What a collection has to repair.
+/// The corruption that a collection must repair.
 #[derive(Clone, Debug)]
 pub(crate) struct Corruption {
     pub(crate) files: BTreeSet<u32>,

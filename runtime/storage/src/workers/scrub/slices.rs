@@ -14,7 +14,7 @@ use crate::values::Values;
 /// Locating a value counts as this many bytes, since it may read part of a value file's list.
 const LOOKUP_BYTES: u64 = 256;
 
-/// What the scrub last saw of the checkpoint's slices.
+/// The state of the checkpoint's slice files at the last listing.
 #[derive(Default)]
 pub(super) struct SliceListing {
     /// The length of each file, which the checkpoint does not record. `None` if it was missing.
