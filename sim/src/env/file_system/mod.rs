@@ -279,15 +279,6 @@ impl SimFileSystem {
         self.lock().table_bytes_max
     }
 
-    pub(crate) fn file_count(&self) -> usize {
-        self.lock()
-            .tree
-            .files
-            .values()
-            .filter(|it| it.references > 0)
-            .count()
-    }
-
     pub(crate) fn capacity(&self) -> u64 {
         self.lock().capacity
     }

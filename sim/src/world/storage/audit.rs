@@ -36,9 +36,6 @@ use crate::world::power_cuts::Auditor;
 const PURGE_STREAM: u64 = STREAM | 1 << 32;
 const MIDWAY_STREAM: u64 = STREAM | 2 << 32;
 
-/// Most runs have fewer files on a volume.
-const AUDITED_FILES: usize = 150;
-
 /// A member's state when it began to purge its tables. It determines what the purge may keep.
 #[derive(Debug)]
 pub(super) struct PurgeStart {
@@ -310,19 +307,12 @@ impl Auditor<'_> {
         let mut draw = self
             .ctx
             .draw(Purpose::POWER_CUT_CHECK, stream, self.ctx.now.0);
-        if !self.is_active() || !self.is_audit_drawn(node_index, percent, &mut draw) {
+        if !self.is_active() || !draw.percent(percent) {
             return Ok(());
         }
         let copy = self.audit(node_index, &self.storages[node_index].files, &mut draw)?;
         self.checks.check_stored(node_index, &copy.state.store)?;
         self.check_backup_log(node_index, &copy)
-    }
-
-    /// Both the cost of an audit and the occasions for one grow with the number of files. Beyond
-    /// [`AUDITED_FILES`], the chance falls, so that a run's time does not grow with their square.
-    fn is_audit_drawn(&self, node_index: usize, percent: u64, draw: &mut Draw) -> bool {
-        let files = || self.storages[node_index].files.file_count();
-        percent == 100 || draw.percent(percent) && draw.index(files() + 1) <= AUDITED_FILES
     }
 
     /// Sometimes has the volume copy itself during the next checkpoint. Returns the audit's draw.
@@ -342,7 +332,7 @@ impl Auditor<'_> {
                 .slices
                 .first()
                 .is_some_and(|it| Some(it) != first);
-            if self.is_audit_drawn(node_index, if trims { 20 } else { 2 }, &mut draw) {
+            if draw.percent(if trims { 20 } else { 2 }) {
                 self.storages[node_index].files.copy_after(draw.below(32));
             }
         }
