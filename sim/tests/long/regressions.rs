@@ -2,22 +2,14 @@
 
 use std::{env, fs};
 
-use quorate_sim::options::Run;
 use quorate_sim::plan::Plan;
 use quorate_sim::run::{Instrumentation, run_plan};
 
-use crate::support::{check_deterministic, check_passed, for_each_run};
+use crate::support::{check_passed, check_run, for_each_run, saved_runs};
 
 #[test]
 fn seeds_that_once_failed_pass() {
-    let saved = include_str!("../../testdata/seeds.txt");
-    let runs: Vec<Run> = saved
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .filter_map(|line| line.split_whitespace().next())
-        .map(|name| name.parse().expect("a name of a run"))
-        .collect();
-    for_each_run(&runs, check_deterministic);
+    for_each_run(&saved_runs(), |name| check_run(name).map(drop));
 }
 
 #[test]

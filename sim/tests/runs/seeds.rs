@@ -14,7 +14,19 @@ use quorate_sim::search::sweep::default_run;
 use quorate_sim::trace::coverage::{Marks, Reach};
 use quorate_sim::trace::timeline::Span;
 
-use crate::support::{check_deterministic, check_passed, check_run, for_each_run};
+use crate::support::{check_passed, check_run, for_each_run, saved_runs};
+
+/// Checks that a run passes, and has the same hash when repeated (X1) with the checks off (X5).
+fn check_deterministic(name: Run) -> Result<(), String> {
+    let first = check_run(name)?;
+    let unchecked = Instrumentation {
+        checks: false,
+        ..Instrumentation::default()
+    };
+    let second = run(name, unchecked);
+    determinism::check_hashes_equal(first.hash, second.hash)
+        .map_err(|violation| format!("{name}: {violation}"))
+}
 
 /// Runs a seed, then replays its plan with the checks off and compares the traces.
 fn check_replay(name: Run) -> Result<Report, String> {
@@ -54,6 +66,12 @@ fn three_dozen_seeds_pass_and_replay_from_their_plans() {
 #[ignore = "slow; the `profiles` gate runs it"]
 fn three_hundred_swarm_seeds_pass_and_are_deterministic() {
     for_each_run(&swarm(0..300), check_deterministic);
+}
+
+#[test]
+#[ignore = "slow; the `profiles` gate runs it"]
+fn seeds_that_once_failed_are_deterministic() {
+    for_each_run(&saved_runs(), check_deterministic);
 }
 
 #[test]

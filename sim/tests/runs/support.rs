@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::thread;
 
-use quorate_sim::check::determinism;
 use quorate_sim::options::Run;
 use quorate_sim::run::{Instrumentation, Report, run};
 use quorate_sim::search::sweep::with_last_events;
@@ -54,14 +53,12 @@ pub(crate) fn check_run(name: Run) -> Result<Report, String> {
     Ok(report)
 }
 
-/// Checks that a run passes, and has the same hash when repeated (X1) with the checks off (X5).
-pub(crate) fn check_deterministic(name: Run) -> Result<(), String> {
-    let first = check_run(name)?;
-    let unchecked = Instrumentation {
-        checks: false,
-        ..Instrumentation::default()
-    };
-    let second = run(name, unchecked);
-    determinism::check_hashes_equal(first.hash, second.hash)
-        .map_err(|violation| format!("{name}: {violation}"))
+/// The seeds that once failed.
+pub(crate) fn saved_runs() -> Vec<Run> {
+    include_str!("../../testdata/seeds.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .filter_map(|line| line.split_whitespace().next())
+        .map(|name| name.parse().expect("a name of a run"))
+        .collect()
 }
