@@ -216,6 +216,7 @@ impl Checks {
                 Ok(())
             }
             Err(RequestError::Busy) if self.records[node_index].is_lagging => Ok(()),
+            Err(RequestError::Busy) if self.records[node_index].has_lost_directory => Ok(()),
             Err(RequestError::Busy) => match pending_reads {
                 Some(count) => {
                     queues::check_busy_refusal(node_index, "reads", count, self.config.reads_max)

@@ -217,6 +217,8 @@ struct NodeRecord {
     has_written_with_space: bool,
     /// Whether it refuses requests because it has fallen behind.
     is_lagging: bool,
+    /// Its data directory or its log is gone, so it refuses all clients.
+    has_lost_directory: bool,
     is_under_pressure: bool,
     is_installing: bool,
     v3: v3::Member,
@@ -469,6 +471,8 @@ impl Checks {
                 lost_history::inherit(&mut self.machines, node_index, store)
             }
             Input::DiskPressure(is_short) => record.is_under_pressure = *is_short,
+            Input::DirectoryLost | Input::LogLost => record.has_lost_directory = true,
+            Input::DirectoryReturned => record.has_lost_directory = false,
             Input::Propose { request, command } => {
                 if self.enabled {
                     record.quota.admit(*request, command, replica, &self.model);

@@ -74,7 +74,8 @@ impl Checks {
 
     /// B2: a WAL of `bytes` on disk, in segments of `segment` bytes, is within its size bound.
     pub fn check_wal_size(&self, node_index: usize, bytes: u64, segment: u64) -> Verdict {
-        if !self.enabled {
+        // A log that has been moved away is trimmed only once it is back.
+        if !self.enabled || self.records[node_index].has_lost_directory {
             return Ok(());
         }
         self.machines[node_index]
