@@ -481,10 +481,15 @@ impl Auditor<'_> {
         ensure(name.is_none(), "A8", &[node_index], || {
             format!("n{node_index} finishes the purge at {index}, but keeps the key {name:?}")
         })?;
-        // Value files are judged by their contents, not as stray files.
+        // Value files are judged by their contents, not as stray files. A corrupt list would name
+        // other values than the file has, or none.
+        let damage = &self.storages[node_index].damage;
         let values = volume.contents(FileKind::Values).into_iter();
         let mut indexes = values
-            .flat_map(|(_, bytes)| values_in(&bytes))
+            .flat_map(|(path, bytes)| {
+                let hit = damage.iter().find(|it| it.has_made(&path, &bytes));
+                values_in(hit.map_or(&bytes, |it| &it.intact))
+            })
             .map(|(index, _)| index);
         let value = indexes.find(|it| *it <= start.index && !start.needed.contains(it));
         let has_dead_rows = volume

@@ -1,6 +1,6 @@
 //! Injects file failures and hangs (D17), corruption (D18), and the return of an older copy (P8).
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +37,11 @@ enum Harm {
 }
 
 impl Damage {
+    /// Whether the file at `path` has these `bytes` because of this damage.
+    pub(super) fn has_made(&self, path: &Path, bytes: &[u8]) -> bool {
+        self.path == path && self.corrupt.as_ref().is_some_and(|it| it[..] == *bytes)
+    }
+
     /// Puts the intact file back, unless the member has changed it since.
     pub(super) fn undo(&self, files: &SimFileSystem) {
         let found = files.contents(FileKind::of(&self.path));
