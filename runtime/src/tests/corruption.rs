@@ -256,12 +256,17 @@ async fn a_stop_repairs_truncated_files() {
 
 #[tokio::test]
 async fn a_stop_repairs_files_that_an_older_copy_has_overwritten() {
-    for name in ["tables.1", "wal", "."] {
+    // Many writes trim the log, so that it cannot rebuild the tables. One stays in the old segment.
+    for (name, writes) in [("tables.1", 600), ("wal", 1), (".", 600)] {
         let (scratch, _, running) = open_new().await;
         running.stop().await.expect("a clean shutdown");
         let directory = scratch.path().join(name);
         let older = Scratch::copy_of(&directory);
-        let (node, running) = open_with_a_stored_value(&scratch, &DiskSpace::default()).await;
+        let (node, running) = open(scratch.path()).await;
+        node.v3_ready().await.expect("the format is active");
+        fill(&node, 0, writes, &mut Contents::new()).await;
+        // Otherwise the stop would write a checkpoint, which replaces the overwritten files.
+        node.defragment().await.expect("defragmented");
         let expected = contents(&node).await;
         copy_tree(older.path(), &directory).expect("copied");
         running.stop().await.expect("a clean shutdown");
