@@ -58,6 +58,8 @@ FACTORS = Cost(read=1.5, sent=1.5, memory=1.1, cpu=2)
 NOISE = Cost(read=8, sent=1, memory=24, cpu=0.5)
 # A restart may read this multiple of the live data, besides the latest history, which it verifies.
 RESTART_RATIO, LATEST_HISTORY_MIB = 1.3, 48
+# A resumed watch may read one page of each slice's index, to learn that it can skip the slice.
+INDEX_PAGE_MIB = 2 / 1024
 
 
 def prefix(name: str) -> dict[str, str]:
@@ -307,6 +309,9 @@ def measure_all(options: argparse.Namespace, larger: str, base: dict[str, Cost])
             if name == "restart":
                 most = RESTART_RATIO * store.metric("quorate_live_bytes") / MIB + LATEST_HISTORY_MIB
                 limits = limits._replace(read=min(limits.read, most))
+            elif name in ("quiet watches", "v2 watches"):
+                slices = len(list(store.member.data_dir.glob("history/slice.*.0")))
+                limits = limits._replace(read=limits.read + len(QUIET) * slices * INDEX_PAGE_MIB)
             excess = [it for it, a, b in zip(Cost._fields, cost, limits, strict=True) if a > b]
             verdict = f"TOO MUCH: {', '.join(excess)}" if excess else ""
             print("{:14}{:10.1f}{:10.1f}{:12.1f}{:7.2f} ".format(name, *cost), verdict, flush=True)
