@@ -133,21 +133,20 @@ fn a_checkpoint_is_saved_without_its_log() {
     put(&server, &["/a?value=first", "/b?value=last"]);
     server.signal_and_wait(Signal::TERM);
     let (log, segments) = (ctl.path("data/wal"), ctl.path("data/wal/wal.segments"));
-    // The list alone can be rebuilt from the other files, so no write is missing.
-    fs::write(segments, "corrupt").unwrap();
-    let (_, warning) = ctl.run("snapshot save --data-dir=data backup");
-    assert!(!warning.contains("last writes may be missing"), "{warning}");
-    let losses: [&dyn Fn() -> std::io::Result<()>; 3] = [
+    let losses: [&dyn Fn() -> std::io::Result<()>; 4] = [
+        &|| fs::write(&segments, "corrupt"),
         &|| fs::remove_file(log.join("wal.seals")),
         &|| fs::remove_dir_all(&log),
         &|| std::os::unix::fs::symlink(ctl.path("unmounted"), &log),
     ];
-    for lose in losses {
+    for (earlier_losses, lose) in losses.into_iter().enumerate() {
         lose().unwrap();
         let before = files(&ctl.path("data/tables.1"));
         let names = ctl.path("data").read_dir().unwrap().count();
         let (_, warning) = ctl.run("snapshot save --data-dir=data backup");
-        assert!(warning.contains("last writes may be missing"), "{warning}");
+        // The list alone can be rebuilt from the other files, so no write is missing then.
+        let warns = warning.contains("last writes may be missing");
+        assert_eq!(warns, earlier_losses > 0, "{warning}");
         let backup = fs::read(ctl.path("backup")).unwrap();
         assert_eq!(values(&backup), ["first", "last"]);
         assert!(files(&ctl.path("data/tables.1")) == before);
