@@ -14,6 +14,7 @@
 //! | [`Renewal`] | The request for the keepalives that arrive together |
 //! | [`Admission`] | When a client gets memory, and which clients lose theirs |
 //! | [`Quotas`], [`Rates`] | Whether a write fits its prefix, and when a request may start |
+//! | [`FairQueue`] | Whose turn it is for a write or for large work |
 //! | [`Contender`], [`Observer`] | Locks and elections |
 //! | [`Credit`], [`Outbox`], [`Pacer`] | Flow control and pacing of the events of both APIs |
 
@@ -33,8 +34,9 @@ mod watch_set;
 mod windows;
 
 pub use admission::{
-    AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Demand, Eviction,
-    Measure, OpenAccount, QueuePlace, Quotas, Rates, Reservation, RuleCounts, Vacancy, WaitId,
+    AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Claim, Demand, Eviction,
+    FairQueue, Measure, OpenAccount, QueuePlace, Quotas, Rates, Reservation, RuleCounts, Vacancy,
+    WaitId,
 };
 pub use authorization::{Authorization, Completion, Step};
 #[doc(hidden)]

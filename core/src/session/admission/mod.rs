@@ -33,6 +33,7 @@
 
 mod backstop;
 mod eviction;
+mod fair_queue;
 mod quotas;
 mod rates;
 
@@ -42,6 +43,7 @@ use alloc::vec::Vec;
 use core::ops::Bound;
 
 pub use eviction::{Cause, Eviction, Measure, Vacancy};
+pub use fair_queue::{Claim, FairQueue};
 pub use quotas::{Quotas, Reservation};
 pub use rates::{Demand, Rates, RuleCounts, WaitId};
 use slab::Slab;
