@@ -36,7 +36,7 @@ mod windows;
 pub use admission::{
     AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Claim, Demand, Eviction,
     FairQueue, Measure, OpenAccount, QueuePlace, Quotas, Rates, Reservation, RuleCounts, Vacancy,
-    WaitId,
+    WaitId, WriteWeight,
 };
 pub use authorization::{Authorization, Completion, Step};
 #[doc(hidden)]

@@ -11,8 +11,10 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quorate_core::Instant as CoreInstant;
-use quorate_core::session::{Admission, AdmissionOutput, Cause, Eviction, Measure, Vacancy};
-use quorate_runtime::Node;
+use quorate_core::session::{
+    Admission, AdmissionOutput, Cause, Eviction, Measure, Vacancy, WriteWeight,
+};
+use quorate_runtime::{FairSemaphore, Node};
 use quorate_storage::metrics;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
@@ -54,6 +56,7 @@ pub(crate) struct Budget {
     strained: Notify,
     connections_max: usize,
     slots: Arc<Semaphore>,
+    pub(super) write_window: FairSemaphore,
     resident: OnceLock<Resident>,
     activity: OnceLock<Arc<Activity>>,
     report: Arc<Report>,
@@ -108,6 +111,10 @@ impl Budget {
             strained: Notify::new(),
             connections_max,
             slots: Arc::new(Semaphore::new(connections_max)),
+            write_window: FairSemaphore::new(
+                WriteWeight::SHARED_PERMITS,
+                WriteWeight::SPARE_PERMITS,
+            ),
             resident: OnceLock::new(),
             activity: OnceLock::new(),
             report,

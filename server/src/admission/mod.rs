@@ -11,7 +11,7 @@
 //! | 2 | `Memory` | The bytes of connections, requests and responses | The charge waits |
 //! | 3 | `Passwords` | One hash at a time, in `auth::passwords` | The login waits |
 //! | 4 | `Rate` | The calls and bytes a second of a user or prefix | The request waits |
-//! | 5 | `WriteWindow` | The changes in flight from large transactions | The write waits |
+//! | 5 | `WriteWindow` | The changes and bytes of the writes in flight | The write waits |
 //! | 5 | `Backups` | The snapshots in progress | The request waits |
 //! | 6 | `Quota` | The bytes and keys under a prefix | The write is refused |
 //! | 7 | `Pending` | The member's own queues, in core | The request is refused |
@@ -37,7 +37,7 @@ mod report;
 mod resident;
 mod rules;
 mod work;
-pub(crate) mod write_window;
+mod write_window;
 
 #[doc(hidden)]
 pub use crate::compat::authorization::*;

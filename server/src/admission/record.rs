@@ -272,8 +272,13 @@ impl Record {
 
     /// When a wait that begins now ends in a refusal.
     pub(crate) fn deadline(&self) -> Instant {
-        let deadline = self.0.live.deadline.get().copied();
+        let deadline = self.client_deadline();
         deadline.unwrap_or_else(|| Instant::now() + WAIT_MAX)
+    }
+
+    /// See [`Self::set_timeout`].
+    pub(super) fn client_deadline(&self) -> Option<Instant> {
+        self.0.live.deadline.get().copied()
     }
 
     /// Records that the handler has returned. A body that is read later belongs to a stream such as

@@ -57,7 +57,7 @@ const LIMITS: [(&str, &[Action], &str); 14] = {
         ("password-checks", &[Refused],
             "a login waited too long for its password check; look for failed logins"),
         ("write-window", &[Refused],
-            "a large transaction waited too long for its turn; send fewer at once"),
+            "a write waited for its turn until its deadline; send fewer at once"),
         ("pending-requests", &[Refused],
             "the member has too many pending requests"),
         ("backups", &[Refused],

@@ -1,5 +1,6 @@
 //! `/v2/keys`: reads and writes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +12,9 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
-use quorate_core::session::{Authorization, Completion, Demand, Need, Permit, Quotas, WatchGuard};
+use quorate_core::session::{
+    Authorization, Completion, Demand, Need, Permit, Quotas, WatchGuard, WriteWeight,
+};
 use quorate_core::store::{
     Access, Action, Append, Body, ClientRequest, Command, Compare, Consistency, Content, Delete,
     Event, Operation, Path, Put, Query, Response, Scope, Value, When,
@@ -205,10 +208,16 @@ async fn write(
     let propose = |permit: Permit| async move {
         let command = permit.write(client.clone()?, operation.clone());
         let command = command.ok_or(Denied::Credentials)?;
-        if permit.auth().rules().is_empty() {
+        if permit.auth().rules().is_empty()
+            && let Some(record) = Record::of(head)
+            && let Some(_turn) = record.try_start_write(node, WriteWeight::of_command(&command))
+        {
             return Ok(node.propose(command).await);
         }
-        Box::pin(propose_under_rules(app, head, node, &permit, path, command)).await
+        Box::pin(propose_under_limits(
+            app, head, node, &permit, path, command,
+        ))
+        .await
     };
     let (mut state, authorizer) = (Authorization::default(), app.authorizer(head));
     let result = run_with(&mut state, &app.node, &authorizer, need, propose, proposed).await;
@@ -229,7 +238,8 @@ async fn write(
     Ok(write_reply(app, params, &response))
 }
 
-async fn propose_under_rules(
+/// Waits for the write's rates and for the write window, and then proposes it within its quotas.
+async fn propose_under_limits(
     app: &App,
     head: &Parts,
     node: &Node,
@@ -238,11 +248,27 @@ async fn propose_under_rules(
     command: Command,
 ) -> Result<Result<Response, RequestError>, Error> {
     pace(app, head, permit, path, Some(&command)).await?;
-    if !Quotas::apply_to_command(permit.auth().rules(), &command) {
-        return Ok(node.propose(command).await);
+    let has_quota = Quotas::apply_to_command(permit.auth().rules(), &command);
+    let weight = WriteWeight::of_command(&command);
+    let proposal = {
+        let rules = Arc::clone(&app.process.rules);
+        let (node, record) = (node.clone(), Record::of(head).cloned());
+        async move {
+            if has_quota {
+                rules.write_v2(&node, record.as_ref(), command).await
+            } else {
+                Ok(node.propose(command).await)
+            }
+        }
+    };
+    let Some(record) = Record::of(head) else {
+        return Ok(proposal.await?);
+    };
+    let owner = Owner::Client(record.client());
+    match record.write_in_turn(node, owner, weight, proposal).await {
+        Ok(proposed) => Ok(proposed?),
+        Err(error) => Ok(Err(error)),
     }
-    let rules = &app.process.rules;
-    Ok(rules.write_v2(node, Record::of(head), command).await?)
 }
 
 async fn pace(

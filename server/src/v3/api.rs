@@ -10,7 +10,6 @@ use quorate_core::NodeId;
 use tokio::sync::{Semaphore, watch};
 
 use super::metrics::Metrics;
-use crate::admission::write_window::WriteWindow;
 use crate::config::{BODIES_BYTES_MAX, Options, V3Options};
 use crate::http::body_reader::BodyReader;
 use crate::state::App;
@@ -30,7 +29,6 @@ pub(crate) struct Api {
     pub(super) cluster_id: u64,
     pub(super) message_bytes_max: usize,
     pub(super) bodies: BodyReader,
-    pub(super) write_window: WriteWindow,
     /// For each lock or election with a call in progress, the lease of the contender that joined
     /// last. The next contender expects to queue behind that one.
     pub(super) last_contenders: Mutex<BTreeMap<Bytes, i64>>,
@@ -66,7 +64,6 @@ impl Api {
             message_bytes_max,
             // JSON with base64 is larger than the message that it encodes.
             bodies: BodyReader::new(2 * message_bytes_max, BODIES_BYTES_MAX),
-            write_window: WriteWindow::new(),
             last_contenders: Mutex::default(),
             metrics,
             has_served_kv: AtomicBool::new(false),

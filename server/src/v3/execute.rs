@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Either};
-use quorate_core::RequestError;
-use quorate_core::session::{Completion, Demand, Need, Permit, Quotas};
+use quorate_core::session::{Completion, Demand, Need, Permit, Quotas, WriteWeight};
 use quorate_core::store::Value;
 use quorate_core::store::v3::{Delete, Op, Range, Request};
 use quorate_runtime::{Owner, V3Error, V3Response};
@@ -14,7 +13,7 @@ use tonic::Result;
 
 use super::call::{Ack, Call};
 use super::error;
-use crate::admission::{Charge, ChargeKind, Record, write_window};
+use crate::admission::{Charge, ChargeKind, Record};
 use crate::auth::caller::certificate_name;
 use crate::auth::driver;
 use crate::usage::{Facts, Name};
@@ -38,16 +37,19 @@ pub(super) async fn execute_charged(
 ) -> Result<(V3Response, Option<Charge>)> {
     let ops_max = call.api.options.txn_ops_max;
     request.validate(ops_max).map_err(error::rejected)?;
-    let changes = write_window::changes(&request);
+    let weight = WriteWeight::of_request(&request);
     let now = call.record.age();
     call.record.facts(|facts| describe(facts, &request, now));
     let submit = |permit: Permit| {
-        if changes.is_some() || !permit.auth().rules().is_empty() {
-            return Either::Right(submit_under_limits(call, permit, &request, changes).boxed());
+        let turn = weight.and_then(|it| call.record.try_start_write(&call.node, it));
+        let must_wait = weight.is_some() && turn.is_none();
+        if must_wait || !permit.auth().rules().is_empty() {
+            return Either::Right(submit_under_limits(call, permit, &request, weight).boxed());
         }
         let (attempt, admitted) = permit.into_call(request.clone());
         let reader = || result_reader(call.owner(), &call.record);
-        Either::Left(call.node.v3_reserving(reader, attempt, admitted))
+        let submission = call.node.v3_reserving(reader, attempt, admitted);
+        Either::Left(submission.inspect(move |_| drop(turn)))
     };
     let need = Need::Call(&request);
     let result = driver::run(&call.node, &call.caller, need, submit, completion).await?;
@@ -59,7 +61,7 @@ async fn submit_under_limits(
     call: &Call,
     permit: Permit,
     request: &Request,
-    changes: Option<usize>,
+    weight: Option<WriteWeight>,
 ) -> Submitted {
     let auth = Arc::clone(permit.auth());
     let rules = Arc::clone(&call.app().process.rules);
@@ -77,16 +79,22 @@ async fn submit_under_limits(
             submit(attempt).await
         }
     };
-    let (window, has_leader) = (&call.api.write_window, || call.api.has_leader());
-    match changes {
-        Some(changes) => {
-            (window.run(&call.record, call.owner(), changes, has_leader, submission)).await
-        }
-        // A separate task, so that the write keeps its reserved part of the quota even if the
-        // client leaves: the write may be in the log by then.
-        None if has_quota => (tokio::spawn(submission).await).or(Err(RequestError::Dropped))?,
-        None => submission.await,
+    let Some(weight) = weight else {
+        return submission.await;
+    };
+    // A write under a quota needs the task of `write_in_turn`, so that it keeps its reserved part
+    // even if the client leaves: the write may be in the log by then.
+    if !has_quota && let Some(_turn) = call.record.try_start_write(&call.node, weight) {
+        return submission.await;
     }
+    // A single change must not queue behind the bulk load of another program with the same user.
+    let owner = match weight.changes {
+        1 => Owner::Client(call.record.client()),
+        _ => call.owner(),
+    };
+    call.record
+        .write_in_turn(&call.node, owner, weight, submission)
+        .await?
 }
 
 /// Prepares to build a large result. Returns the owner whose turn that takes, and a function that

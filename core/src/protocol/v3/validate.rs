@@ -129,25 +129,31 @@ impl Call {
     /// Its approximate size in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        let mut bytes = self.user.as_ref().map_or(0, |user| user.len());
-        match &self.request {
-            Request::Kv(op) => op.visit(&mut |op| bytes += OP_BYTES + op.own_bytes()),
+        self.user.as_ref().map_or(0, |user| user.len()) + self.request.weight()
+    }
+}
+
+impl Request {
+    pub(crate) fn weight(&self) -> usize {
+        let mut bytes = 0;
+        match self {
+            Self::Kv(op) => op.visit(&mut |op| bytes += OP_BYTES + op.own_bytes()),
             // A lease ID is encoded as a varint of at most 10 bytes.
-            Request::Renew(ids) => bytes += 10 * ids.len(),
-            Request::Import { kvs, .. } => {
+            Self::Renew(ids) => bytes += 10 * ids.len(),
+            Self::Import { kvs, .. } => {
                 bytes += kvs
                     .iter()
                     .map(|kv| OP_BYTES + kv.key.len() + kv.value.len())
                     .sum::<usize>();
             }
-            Request::Compact(_)
-            | Request::Purge(_)
-            | Request::Grant { .. }
-            | Request::Revoke(_)
-            | Request::KeepAlive(_)
-            | Request::TimeToLive { .. }
-            | Request::Leases
-            | Request::HashKv(_) => {}
+            Self::Compact(_)
+            | Self::Purge(_)
+            | Self::Grant { .. }
+            | Self::Revoke(_)
+            | Self::KeepAlive(_)
+            | Self::TimeToLive { .. }
+            | Self::Leases
+            | Self::HashKv(_) => {}
         }
         bytes
     }

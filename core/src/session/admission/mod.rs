@@ -36,6 +36,7 @@ mod eviction;
 mod fair_queue;
 mod quotas;
 mod rates;
+mod write_window;
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -47,6 +48,7 @@ pub use fair_queue::{Claim, FairQueue};
 pub use quotas::{Quotas, Reservation};
 pub use rates::{Demand, Rates, RuleCounts, WaitId};
 use slab::Slab;
+pub use write_window::WriteWeight;
 
 use crate::time::{Duration, Instant};
 

@@ -1,0 +1,114 @@
+//! Weighs writes for a member's *write window*: a [`FairQueue`](super::FairQueue) in which they
+//! wait before they are proposed.
+//!
+//! The replica refuses a write beyond its limits on the number and the bytes of pending ones. The
+//! window stays below both, so a burst waits instead, and keepalives and membership changes, which
+//! pass it, find room.
+//!
+//! It also counts each change of a transaction. The log could otherwise hold many seconds of those.
+//! Keepalives and expiry would wait behind them, cluster time would stop as in an outage, and the
+//! member would spend its time on writes that have already timed out.
+
+use crate::store::Command;
+use crate::store::v3::{Op, Request};
+
+/// The bytes that one permit stands for, at all members together. The leader's limit on uncommitted
+/// bytes applies to the sum of their windows.
+const PERMIT_BYTES: usize = 6 << 10;
+
+/// An allowance for the rest of a write's entry, such as its request ID.
+const ENTRY_BYTES: usize = 128;
+
+/// The size of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WriteWeight {
+    /// The most puts and deletes that it can run.
+    pub changes: usize,
+    /// Its keys and values.
+    pub bytes: usize,
+}
+
+impl WriteWeight {
+    /// The permits of the window. A slow member applies so many changes in a quarter of a second.
+    pub const SHARED_PERMITS: usize = 8192;
+
+    /// Further permits for clients without a write in flight, so that a busy client cannot shut
+    /// them out.
+    pub const SPARE_PERMITS: usize = 1024;
+
+    /// A write of one change.
+    #[must_use]
+    pub const fn single(bytes: usize) -> Self {
+        Self { changes: 1, bytes }
+    }
+
+    /// The weight of a v2 write.
+    #[must_use]
+    pub fn of_command(command: &Command) -> Self {
+        Self::single(command.weight())
+    }
+
+    /// The weight of a v3 request, unless it passes the window.
+    #[must_use]
+    pub fn of_request(request: &Request) -> Option<Self> {
+        let changes = if let Request::Kv(op) = request {
+            count_changes(op)
+        } else {
+            let is_keepalive = matches!(request, Request::KeepAlive(_) | Request::Renew(_));
+            usize::from(request.is_write() && !is_keepalive)
+        };
+        (changes > 0).then(|| Self {
+            changes,
+            bytes: request.weight(),
+        })
+    }
+
+    /// The permits that it needs in a cluster of so many members, learners included.
+    #[must_use]
+    pub fn permits(self, members: usize) -> usize {
+        let bytes = (self.bytes + ENTRY_BYTES).saturating_mul(members);
+        bytes.div_ceil(PERMIT_BYTES).max(self.changes)
+    }
+}
+
+fn count_changes(op: &Op) -> usize {
+    let sum = |ops: &[Op]| ops.iter().map(count_changes).sum::<usize>();
+    match op {
+        Op::Range(_) => 0,
+        Op::Put(_) | Op::Delete(_) => 1,
+        Op::Txn(txn) => sum(&txn.success).max(sum(&txn.failure)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use super::*;
+    use crate::store::v3::{Put, Txn};
+
+    #[test]
+    fn the_larger_branch_counts_and_reads_and_keepalives_pass() {
+        let txn = |success, failure| {
+            Op::Txn(Txn {
+                success,
+                failure,
+                ..Txn::default()
+            })
+        };
+        let puts = |count| vec![Op::Put(Put::default()); count];
+        let nested = vec![txn(puts(2), puts(3)), txn(puts(1), puts(0))];
+        for (request, expected) in [
+            (Request::Kv(txn(puts(1), puts(1))), Some(1)),
+            (Request::Kv(txn(puts(2), nested)), Some(4)),
+            (Request::Kv(txn(puts(0), puts(0))), None),
+            (Request::Revoke(1), Some(1)),
+            (Request::Renew(vec![1]), None),
+            (Request::Leases, None),
+        ] {
+            let weight = WriteWeight::of_request(&request);
+            assert_eq!(weight.map(|it| it.permits(3)), expected, "{request:?}");
+        }
+    }
+}
