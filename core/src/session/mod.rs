@@ -34,9 +34,9 @@ mod watch_set;
 mod windows;
 
 pub use admission::{
-    AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Claim, Demand, Eviction,
-    FairQueue, Measure, OpenAccount, QueuePlace, Quotas, Rates, Reservation, RuleCounts, Vacancy,
-    WaitId, WriteWeight,
+    AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Claim, Demand,
+    Direction, Eviction, FairQueue, Measure, OpenAccount, QueuePlace, Quotas, RATE_MIN, Rates,
+    Reservation, RuleCounts, Vacancy, WAIT_MAX, WaitId, WriteWeight,
 };
 pub use authorization::{Authorization, Completion, Step};
 #[doc(hidden)]

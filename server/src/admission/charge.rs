@@ -38,13 +38,6 @@ pub(crate) struct Waiter {
     sender: oneshot::Sender<Charge>,
 }
 
-enum NoCharge {
-    /// The charge is unlikely to be granted, or waiting would itself exceed the budget.
-    NotQueued,
-    /// Core has removed the charge from its queue.
-    Revoked,
-}
-
 /// The memory did not become free in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("quorate: this client has reached its share of --client-memory-bytes")]
@@ -120,8 +113,7 @@ impl Record {
             return Some(charge);
         }
         // Boxed, because every request allocates and copies the future of this function.
-        let waited = Box::pin(timeout_at(self.deadline(), self.wait(kind, bytes))).await;
-        waited.ok()?.ok()
+        Box::pin(self.wait(kind, bytes)).await
     }
 
     pub(crate) fn try_reserve(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
@@ -136,14 +128,16 @@ impl Record {
             if let Some(charge) = self.try_reserve(ChargeKind::Brief, bytes) {
                 return charge;
             }
-            match Box::pin(self.wait(ChargeKind::Brief, bytes)).await {
-                Ok(charge) => return charge,
-                // Core revokes a wait when it needs to free memory. If this stream holds much, end
-                // it. Otherwise queue again after a pause.
-                Err(NoCharge::Revoked) if self.update(|core, id| core.is_large(id)) => {
-                    self.end(Limit::Memory);
+            if let Some((queued, verdict)) = self.enqueue(ChargeKind::Brief, bytes) {
+                let verdict = verdict.await;
+                drop(queued);
+                match verdict {
+                    Ok(charge) => return charge,
+                    // Core revokes a wait when it needs to free memory. If this stream holds much,
+                    // end it. Otherwise queue again after a pause.
+                    Err(_) if self.update(|core, id| core.is_large(id)) => self.end(Limit::Memory),
+                    Err(_) => {}
                 }
-                Err(NoCharge::Revoked | NoCharge::NotQueued) => {}
             }
             Box::pin(sleep(RETRY_INTERVAL)).await;
         }
@@ -194,7 +188,28 @@ impl Record {
         }
     }
 
-    async fn wait(&self, kind: ChargeKind, bytes: usize) -> Result<Charge, NoCharge> {
+    /// Waits until the client's deadline or, without one, for as long as core allows.
+    async fn wait(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
+        let (queued, mut verdict) = self.enqueue(kind, bytes)?;
+        loop {
+            if let Ok(verdict) = timeout_at(self.deadline(), &mut verdict).await {
+                return verdict.ok();
+            }
+            if self.client_deadline().is_some()
+                || !self.update_now(|core, now, _| core.may_keep_waiting(now, queued.place))
+            {
+                return None;
+            }
+        }
+    }
+
+    /// `None` if the charge is unlikely to be granted, or if waiting would itself exceed the
+    /// budget. The receiver fails if core revokes the wait.
+    fn enqueue(
+        &self,
+        kind: ChargeKind,
+        bytes: usize,
+    ) -> Option<(Queued<'_>, oneshot::Receiver<Charge>)> {
         let (record, (sender, receiver)) = (self.clone(), oneshot::channel());
         let waiter = Waiter {
             record,
@@ -202,13 +217,13 @@ impl Record {
             sender,
         };
         let place = self.update_now(|core, now, id| core.wait(now, id, kind, bytes, waiter));
-        let _queued = Queued {
+        let queued = Queued {
             record: self,
-            place: place.or(Err(NoCharge::NotQueued))?,
+            place: place.ok()?,
             since: self.age(),
         };
         self.budget().metrics.waits.inc();
-        receiver.await.or(Err(NoCharge::Revoked))
+        Some((queued, receiver))
     }
 
     /// Wraps `bytes` that core has already counted, so that dropping the result releases them.

@@ -13,7 +13,7 @@ use futures_util::task::AtomicWaker;
 use http::header::HeaderValue;
 use http::request::Parts;
 use quorate_core::Instant as CoreInstant;
-use quorate_core::session::{AccountId, BODY_COPIES, ChargeKind, Measure};
+use quorate_core::session::{AccountId, BODY_COPIES, ChargeKind, Measure, WAIT_MAX};
 use quorate_core::store::Rule;
 use quorate_runtime::Owner;
 use tokio::sync::SetOnce;
@@ -38,9 +38,6 @@ const DEFERRED_BYTES: usize = 10 << 10;
 
 /// A body of up to this length is part of its request's first charge. A larger one is an upload.
 pub(crate) const SMALL_BODY_BYTES_MAX: usize = 8 << 10;
-
-/// How long a request without a deadline waits at one limit. etcd gives up on a write after 7 s.
-const WAIT_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) enum User {
     Anonymous,
@@ -289,6 +286,11 @@ impl Record {
 
     pub(crate) fn has_responded(&self) -> bool {
         self.0.live.has_responded.load(Relaxed)
+    }
+
+    /// Whether a body or response whose time is up gets more, because it waits for its turn.
+    pub(crate) fn extend_transfer(&self) -> bool {
+        self.update_now(Core::extend_transfer)
     }
 
     pub(crate) fn limit(&self) -> Option<Limit> {

@@ -67,7 +67,7 @@ const LIMITS: [(&str, &[Action], &str); 14] = {
         ("process-memory", &[Ended, Closed],
             "the process has grown beyond what its clients are charged for"),
         ("slow-client", &[Ended],
-            "aborted a response to a slow client"),
+            "aborted the request or response of a slow client"),
         ("keepalive-timeout", &[Closed],
             "a client did not respond to a ping within --grpc-keepalive-timeout"),
         ("max-concurrent-streams", &[Refused],

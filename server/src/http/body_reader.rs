@@ -12,18 +12,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::EXPECT;
 use http::request::Parts;
+use quorate_core::session::RATE_MIN;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::streaming::Streamer;
-use crate::admission::{ChargeKind, Record, attach};
+use crate::admission::{Action, ChargeKind, Limit, Record, attach};
 
-/// How long to wait for the next frame of a body.
+/// How long to wait for the next frame of a body, and the grace period before `RATE_MIN` applies.
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The minimum average rate in bytes per second, after a grace period of `TIMEOUT`. Without it, a
-/// client could hold a connection forever by sending an occasional byte.
-const RATE_MIN: u64 = 16 << 10;
 
 /// How much of an oversized body is read and discarded, so that a client that sends everything
 /// before reading still gets the error. Beyond this, the connection is closed.
@@ -140,7 +137,10 @@ impl BodyReader {
         record: Option<&Record>,
         declared_length: Option<DeclaredLength>,
     ) -> Result<Bytes, BodyError> {
-        let mut rate_check = RateCheck::default();
+        let mut rate_check = RateCheck {
+            record,
+            ..RateCheck::default()
+        };
         if body.size_hint().lower() > self.body_bytes_max as u64 {
             // Unless the client waits for `100 Continue`, it is already sending the body.
             if !expects_continue {
@@ -215,13 +215,14 @@ impl BodyReader {
 }
 
 #[derive(Default)]
-struct RateCheck {
-    /// When the client first had to be waited for.
+struct RateCheck<'a> {
+    record: Option<&'a Record>,
+    /// When the client first had to be waited for, or the body was last given more time.
     began: Option<Instant>,
     bytes: u64,
 }
 
-impl RateCheck {
+impl RateCheck<'_> {
     /// The next data frame, or `None` at the end. Skips trailers.
     async fn next_data(&mut self, body: &mut impl ByteBody) -> Result<Option<Bytes>, BodyError> {
         loop {
@@ -233,7 +234,11 @@ impl RateCheck {
                 Poll::Ready(frame) => frame,
                 Poll::Pending => {
                     let frame = Box::pin(tokio::time::timeout_at(self.deadline(), frame));
-                    frame.await.or(Err(BodyError::Slow))?
+                    let Ok(frame) = frame.await else {
+                        self.extend()?;
+                        continue;
+                    };
+                    frame
                 }
             };
             let Some(frame) = frame else {
@@ -244,6 +249,17 @@ impl RateCheck {
                 return Ok(Some(bytes));
             }
         }
+    }
+
+    /// Starts the time over if the body only waits for its turn on a full link.
+    fn extend(&mut self) -> Result<(), BodyError> {
+        let record = self.record.ok_or(BodyError::Slow)?;
+        if !record.extend_transfer() {
+            record.report(Limit::SlowClient, Action::Ended);
+            return Err(BodyError::Slow);
+        }
+        self.began = None;
+        Ok(())
     }
 
     async fn discard(&mut self, body: &mut impl ByteBody, limit: usize) -> Result<(), BodyError> {

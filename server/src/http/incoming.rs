@@ -10,6 +10,7 @@ use http::header::CONTENT_TYPE;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use http_body_util::combinators::UnsyncBoxBody;
+use quorate_core::session::Direction;
 
 use super::body::PollFrame;
 use super::body_reader::BodyError;
@@ -117,7 +118,7 @@ impl Body for Incoming {
         }
         if polled.is_pending() && !record.has_responded() {
             awaited.get_or_insert(0);
-            record.update_now(|core, now, id| core.await_client(now, id));
+            record.update_now(|core, now, id| core.await_transfer(now, id, Direction::Input));
         } else if awaited.is_some_and(|it| is_done || it >= PROGRESS_BYTES) {
             *awaited = None;
             record.update_now(|core, now, id| core.record_progress(now, id));

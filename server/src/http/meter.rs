@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use quorate_core::session::{Direction, RATE_MIN};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
@@ -38,6 +39,8 @@ pub(super) struct MeteredStream<S> {
     /// The most input that was ever buffered at once, because buffers do not shrink.
     peak_bytes: usize,
     blank_reads: usize,
+    /// By [`Direction`], the moved bytes that core has yet to learn of.
+    unreported_bytes: [u64; 2],
     pause: Option<Pin<Box<Sleep>>>,
 }
 
@@ -58,6 +61,7 @@ impl<S> MeteredStream<S> {
             charge: connection.record().charge(0),
             peak_bytes: 0,
             blank_reads: 0,
+            unreported_bytes: [0; 2],
             pause: None,
         }
     }
@@ -97,6 +101,15 @@ impl<S> MeteredStream<S> {
         Ok(())
     }
 
+    fn on_http2_flow(&mut self, direction: Direction, bytes: usize) {
+        let unreported = &mut self.unreported_bytes[direction as usize];
+        *unreported += bytes as u64;
+        if *unreported >= RATE_MIN {
+            let (bytes, record) = (std::mem::take(unreported), self.connection.record());
+            record.update_now(|core, now, id| core.record_flow(now, id, direction, bytes));
+        }
+    }
+
     fn set_write_blocked(&mut self, is_blocked: bool) {
         if self.connection.0.is_write_blocked.swap(is_blocked, Relaxed) != is_blocked {
             self.on_buffered(0);
@@ -106,6 +119,11 @@ impl<S> MeteredStream<S> {
     /// Marks the connection as blocked if a write is pending. Only a flush clears that mark,
     /// because a successful write may only have filled a buffer.
     fn on_write(&mut self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(bytes)) = polled
+            && self.connection.record().is_multiplexed()
+        {
+            self.on_http2_flow(Direction::Output, bytes);
+        }
         let state = &self.connection.0;
         if polled.is_pending() {
             self.set_write_blocked(true);
@@ -136,7 +154,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         this.connection.0.has_activity.store(true, Relaxed);
         if input.is_empty() && buffer.remaining() > 0 {
             let _ = record.input_end().set(());
-        } else if !record.is_multiplexed() {
+        } else if record.is_multiplexed() {
+            this.on_http2_flow(Direction::Input, input.len());
+        } else {
             this.on_http1_input(input)?;
         }
         // The library must not decode the input for which the connection was just closed.

@@ -86,7 +86,8 @@ impl Streamer {
         };
         tokio::spawn(async move {
             streamer.active.inc();
-            if pump(source, encode, &sender).await.is_err() {
+            let extend = || record.as_ref().is_some_and(Record::extend_transfer);
+            if pump(source, encode, &sender, extend).await.is_err() {
                 streamer.aborted.inc();
                 record.inspect(|it| it.end(Limit::SlowClient));
             }
@@ -98,15 +99,24 @@ impl Streamer {
 }
 
 /// Feeds the connection with the chunks that `encode` takes from `source`, until they end, the
-/// client leaves or the runtime shuts down. Fails if the client is too slow.
+/// client leaves or the runtime shuts down. Fails if the client is too slow, unless `extend` gives
+/// it more time.
 async fn pump<S, F: Future<Output = Option<(Option<Bytes>, S)>>>(
     mut source: S,
     encode: impl Fn(S) -> F,
     sender: &mpsc::Sender<Option<Bytes>>,
+    extend: impl Fn() -> bool,
 ) -> Result<(), Elapsed> {
-    while let Ok(slot) = timeout(WRITE_TIMEOUT, sender.reserve()).await?
-        && let Some((chunk, rest)) = encode(source).await
-    {
+    loop {
+        let slot = match timeout(WRITE_TIMEOUT, sender.reserve()).await {
+            Ok(Ok(slot)) => slot,
+            Ok(Err(_)) => break,
+            Err(_) if extend() => continue,
+            Err(elapsed) => return Err(elapsed),
+        };
+        let Some((chunk, rest)) = encode(source).await else {
+            break;
+        };
         let is_end = chunk.is_none();
         slot.send(chunk);
         if is_end {
@@ -139,7 +149,7 @@ mod tests {
         let (sender, receiver) = mpsc::channel(1);
         let encode =
             async |left: usize| Some(((left > 0).then(|| "x".into()), left.saturating_sub(1)));
-        tokio::spawn(async move { pump(5, encode, &sender).await });
+        tokio::spawn(async move { pump(5, encode, &sender, || false).await });
         body(receiver)
     }
 

@@ -9,14 +9,12 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
+use super::progress::STALL;
 use super::{
     AccountId, Admission, AdmissionOutput, Connection, Freed, GUESTS_LEVEL, OVERDUE, QueuePlace,
     Usage, Waiter,
 };
 use crate::time::{Duration, Instant};
-
-/// A request is stalled once it has waited this long for its client.
-const STALL: Duration = Duration::from_secs(2);
 
 /// A guest or a stalled request that holds more is large.
 pub(super) const LARGE_BYTES: usize = 96 << 10;
@@ -231,6 +229,7 @@ impl<H: Clone, W> Admission<H, W> {
     /// and enough to end an overdraft. Then it frees memory for the first waiter of each lane.
     pub(super) fn reclaim(&mut self, now: Instant) {
         self.timers.next_search = now + self.search_pause();
+        self.note_transfers(now);
         let (mut candidates, mut usage) = self.candidates(now);
         candidates.sort_unstable_by_key(|it| (it.tier, it.is_spared, it.order, it.account));
         // The first two passes free a sixteenth more than their threshold requires.
@@ -326,7 +325,9 @@ impl<H: Clone, W> Admission<H, W> {
         };
         let (is_modest, is_overdue) = (self.is_modest(id, bytes), waited >= OVERDUE);
         // Requests that each hold a part of what they need would wait for each other forever.
-        let is_stuck = is_overdue && now.since(self.granted_at) >= OVERDUE;
+        let transferring_at = self.owners[self.connection(id).owner].transferring_at;
+        let moved_at = self.granted_at.max(transferring_at.unwrap_or_default());
+        let is_stuck = is_overdue && now.since(moved_at) >= OVERDUE;
         let upload_bytes = |it: &Waiter<W>| self.accounts[it.account.0].upload_bytes;
         let are_all_waiting =
             self.queue.values().map(upload_bytes).sum::<usize>() == self.upload_bytes;
@@ -454,7 +455,7 @@ impl<H: Clone, W> Admission<H, W> {
                 usage = usage.without(connection, account.bytes);
                 continue;
             }
-            let since = (account.stalled_since).map_or(now, |it| it.max(connection.read_at));
+            let since = self.blocked_since(now, account);
             let activity = &mut activities[account.connection];
             activity.is_served |= account.stalled_since.is_none();
             let is_stalled = now.since(since) >= STALL;

@@ -34,6 +34,7 @@
 mod backstop;
 mod eviction;
 mod fair_queue;
+mod progress;
 mod quotas;
 mod rates;
 mod write_window;
@@ -45,6 +46,7 @@ use core::ops::Bound;
 
 pub use eviction::{Cause, Eviction, Measure, Vacancy};
 pub use fair_queue::{Claim, FairQueue};
+pub use progress::{Direction, RATE_MIN, WAIT_MAX};
 pub use quotas::{Quotas, Reservation};
 pub use rates::{Demand, Rates, RuleCounts, WaitId};
 use slab::Slab;
@@ -150,6 +152,8 @@ pub struct Admission<H, W> {
     granted_at: Instant,
     brief_at: Instant,
     upload_at: Instant,
+    /// When the first charge of each lane was last granted.
+    lanes_moved_at: BTreeMap<Lane, Instant>,
     timers: eviction::Timers,
     backstop: backstop::Backstop,
     outputs: VecDeque<AdmissionOutput<H, W>>,
@@ -181,6 +185,8 @@ struct Owner {
     name: Arc<str>,
     bytes: usize,
     connections: usize,
+    /// When a search last saw a slow transfer of its own that was not stalled.
+    transferring_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -189,6 +195,7 @@ struct Connection {
     owner: usize,
     /// The memory that it holds, including that of its requests.
     bytes: usize,
+    upload_bytes: usize,
     requests: usize,
     is_guest: bool,
     is_established: bool,
@@ -200,6 +207,8 @@ struct Connection {
     since: Instant,
     /// When its client last made progress in sending or reading. Updated only for HTTP/1.
     read_at: Instant,
+    /// By [`Direction`]. Updated only if it is multiplexed.
+    flows: [progress::Flow; 2],
     stray_bytes: usize,
 }
 
@@ -210,6 +219,9 @@ struct Account<H> {
     bytes: usize,
     upload_bytes: usize,
     stalled_since: Option<Instant>,
+    transfer: Option<progress::Transfer>,
+    /// It may stay open for as long as its client wants.
+    is_lasting: bool,
     /// Only the transport still holds its memory, so ending it frees nothing.
     is_finished: bool,
     evicted_at: Option<Instant>,
@@ -246,6 +258,7 @@ impl<H: Clone, W> Admission<H, W> {
             granted_at: Instant::default(),
             brief_at: Instant::default(),
             upload_at: Instant::default(),
+            lanes_moved_at: BTreeMap::new(),
             timers: eviction::Timers::default(),
             backstop: backstop::Backstop::default(),
             outputs: VecDeque::new(),
@@ -259,6 +272,7 @@ impl<H: Clone, W> Admission<H, W> {
             account: AccountId(self.accounts.vacant_key()),
             owner,
             bytes: 0,
+            upload_bytes: 0,
             requests: 0,
             is_guest: true,
             is_established: false,
@@ -266,6 +280,7 @@ impl<H: Clone, W> Admission<H, W> {
             is_multiplexed: false,
             since: now,
             read_at: now,
+            flows: Default::default(),
             stray_bytes: 0,
         });
         self.open(connection, handle)
@@ -289,6 +304,7 @@ impl<H: Clone, W> Admission<H, W> {
             return self.leave_owner(owner);
         }
         connection.requests -= 1;
+        connection.upload_bytes -= account.upload_bytes;
         // Eviction takes the oldest connections first. A guest's age is not reset, or it could
         // avoid eviction by sending requests.
         if !connection.is_guest {
@@ -319,20 +335,6 @@ impl<H: Clone, W> Admission<H, W> {
     /// Records that a connection speaks HTTP/2 or HTTP/3.
     pub fn set_multiplexed(&mut self, id: AccountId) {
         self.connection_mut(id).is_multiplexed = true;
-    }
-
-    /// Records that a request waits for its client to send or to read, unless it did so already.
-    pub fn await_client(&mut self, now: Instant, id: AccountId) {
-        self.accounts[id.0].stalled_since.get_or_insert(now);
-    }
-
-    /// Records that the client of a request, or of a whole HTTP/1 connection, has made progress.
-    pub fn record_progress(&mut self, now: Instant, id: AccountId) {
-        self.accounts[id.0].stalled_since = None;
-        let connection = self.connection_mut(id);
-        if !connection.is_multiplexed {
-            connection.read_at = now;
-        }
     }
 
     /// Records that a request has handed all of its response to the transport, or that a
@@ -422,6 +424,7 @@ impl<H: Clone, W> Admission<H, W> {
         self.sequence += 1;
         self.waiting_bytes += cost;
         self.accounts[id.0].stalled_since = None;
+        self.accounts[id.0].transfer = None;
         let waiter = Waiter {
             handle,
             account: id,
@@ -473,9 +476,10 @@ impl<H: Clone, W> Admission<H, W> {
     pub fn poll(&mut self, now: Instant) -> VecDeque<AdmissionOutput<H, W>> {
         loop {
             let heads: Vec<_> = self.lane_heads().collect();
-            if !heads.into_iter().any(|it| self.grant_waiting(now, it)) {
+            let Some(granted) = heads.into_iter().find(|&it| self.grant_waiting(now, it)) else {
                 break;
-            }
+            };
+            self.lanes_moved_at.insert(granted.lane, now);
         }
         if self.is_search_due(now) {
             // The head of a lane must not block smaller charges for long.
@@ -579,6 +583,12 @@ impl<H: Clone, W> Admission<H, W> {
         assert_eq!(self.usage.guests, guests, "the memory of guests");
         assert_eq!(self.usage.established, established, "the memory of streams");
         assert_eq!(self.upload_bytes, uploads, "the memory of uploads");
+        let by_connection = self.connections.iter().map(|(_, it)| it.upload_bytes);
+        assert_eq!(
+            by_connection.sum::<usize>(),
+            uploads,
+            "the uploads of connections"
+        );
         let cost = self.queue.values().map(|it| it.cost).sum();
         assert_eq!(self.waiting_bytes, cost, "the memory of waiting requests");
     }
@@ -597,9 +607,11 @@ impl<H: Clone, W> Admission<H, W> {
         // A guest's upload is not counted as one, so that it cannot delay other clients' turns.
         if kind == ChargeKind::Upload && !self.connection(id).is_guest {
             self.accounts[id.0].upload_bytes += bytes;
+            self.connection_mut(id).upload_bytes += bytes;
             (self.upload_bytes, self.upload_at) = (self.upload_bytes + bytes, now);
         }
         self.force(id, bytes);
+        self.accounts[id.0].is_lasting |= kind.is_lasting();
         let connection = &mut self.connections[self.accounts[id.0].connection];
         if connection.account == id {
             connection.since = now;
@@ -738,6 +750,8 @@ impl<H: Clone, W> Admission<H, W> {
             bytes: 0,
             upload_bytes: 0,
             stalled_since: None,
+            transfer: None,
+            is_lasting: false,
             is_finished: false,
             evicted_at: None,
             refused_at: None,
@@ -776,6 +790,7 @@ impl<H: Clone, W> Admission<H, W> {
                 name: Arc::clone(name),
                 bytes: 0,
                 connections: 0,
+                transferring_at: None,
             })
         });
         self.owners[owner].connections += 1;
