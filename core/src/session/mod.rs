@@ -14,6 +14,7 @@
 //! | [`Renewal`] | The request for the keepalives that arrive together |
 //! | [`Admission`] | When a client gets memory, and which clients lose theirs |
 //! | [`Quotas`], [`Rates`] | Whether a write fits its prefix, and when a request may start |
+//! | [`StreamLimit`] | How many streams a connection is invited to open |
 //! | [`FairQueue`] | Whose turn it is for a write or for large work |
 //! | [`Contender`], [`Observer`] | Locks and elections |
 //! | [`Credit`], [`Outbox`], [`Pacer`] | Flow control and pacing of the events of both APIs |
@@ -36,7 +37,7 @@ mod windows;
 pub use admission::{
     AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Claim, Demand,
     Direction, Eviction, FairQueue, Measure, OpenAccount, QueuePlace, Quotas, RATE_MIN, Rates,
-    Reservation, RuleCounts, Vacancy, WAIT_MAX, WaitId, WriteWeight,
+    Reservation, RuleCounts, StreamLimit, Vacancy, WAIT_MAX, WaitId, WriteWeight,
 };
 pub use authorization::{Authorization, Completion, Step};
 #[doc(hidden)]

@@ -250,9 +250,18 @@ impl Record {
         }
         let deferred = &self.0.live.deferred_bytes;
         if kind != ChargeKind::Brief {
+            self.set_lasting();
             deferred.store(0, Relaxed);
         }
         Box::pin(self.hold(kind, HANDLER_BYTES - deferred.load(Relaxed))).await
+    }
+
+    /// Lets the client open another stream beside this request, which may stay open for long.
+    pub(crate) fn set_lasting(&self) {
+        self.update(Core::set_lasting);
+        if self.is_multiplexed() {
+            self.connection().wake();
+        }
     }
 
     /// The bytes of the request's body that its first charge covers.

@@ -110,6 +110,8 @@ impl Rules {
         let demand = demand.sent_by(client, record.client().map_or(0, |it| it.port().into()));
         if let Some((_queued, verdict)) = self.enqueue(node, record, &demand)? {
             let since = record.age();
+            // Otherwise it would hold up the calls of its connection that no rule limits.
+            record.set_lasting();
             let given_up = GivenUp(record, since);
             let verdict = tokio::select! {
                 Ok(verdict) = verdict => verdict,

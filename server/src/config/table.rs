@@ -250,7 +250,8 @@ const APIS: &[Flag] = &[
     flag(Supported, "watch-progress-notify-interval", "TIME", "10m",
         "Time between progress notifications on idle v3 watches that ask for them."),
     flag(Supported, "max-concurrent-streams", "COUNT", "65536",
-        "Maximum number of concurrent requests on one HTTP/2 connection."),
+        "Maximum number of concurrent requests on one HTTP/2 connection. Unless it is set, \
+         clients are told a lower limit that follows the client budget."),
     flag(Supported, "grpc-keepalive-interval", "TIME", "75s",
         "Silence after which the server pings an HTTP/2 client; 0 disables pings."),
     flag(Supported, "grpc-keepalive-timeout", "TIME", "20s",

@@ -42,6 +42,11 @@ pub(crate) fn is_grpc_go(headers: &HeaderMap) -> bool {
     text(headers.get(USER_AGENT)).contains("grpc-go")
 }
 
+/// Whether the client is built on gRPC's C core, as those for Python, C++, Ruby and PHP are.
+pub(crate) fn is_grpc_c_core(headers: &HeaderMap) -> bool {
+    text(headers.get(USER_AGENT)).contains("grpc-c/")
+}
+
 /// Whether the client looks like python-etcd, which changes endpoints after a broken connection,
 /// but never because of an HTTP status.
 pub(crate) fn needs_broken_connection(headers: &HeaderMap) -> bool {

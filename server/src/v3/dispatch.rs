@@ -242,7 +242,11 @@ async fn invoke(mut reporter: Reporter, mut body: Incoming) -> Reply {
             let reply = Box::pin(offload_future(&call.node, call.owner(), handling)).await;
             return reply.unwrap_or_else(|| response::failure(call.format, error::stopped()));
         }
-        Handler::ServerStream(handler) => handler(call, request).await,
+        Handler::ServerStream(handler) => {
+            // A client may open many before it reads any.
+            call.record.set_lasting();
+            handler(call, request).await
+        }
         Handler::BidiStream(handler) => {
             let (api, index) = (Arc::clone(&call.api), call.method);
             let count = move |request: &Bytes| api.metrics.on_received(index, request.len());

@@ -37,6 +37,7 @@ mod fair_queue;
 mod progress;
 mod quotas;
 mod rates;
+mod streams;
 mod write_window;
 
 use alloc::collections::{BTreeMap, VecDeque};
@@ -50,6 +51,7 @@ pub use progress::{Direction, RATE_MIN, WAIT_MAX};
 pub use quotas::{Quotas, Reservation};
 pub use rates::{Demand, Rates, RuleCounts, WaitId};
 use slab::Slab;
+pub use streams::StreamLimit;
 pub use write_window::WriteWeight;
 
 use crate::time::{Duration, Instant};
@@ -106,6 +108,8 @@ pub struct QueuePlace {
 struct Lane {
     kind: ChargeKind,
     is_guest: bool,
+    /// The new uploads of bursting connections wait apart, so that they hold up no other client's.
+    is_burst: bool,
 }
 
 /// An action for the driver.
@@ -152,8 +156,11 @@ pub struct Admission<H, W> {
     granted_at: Instant,
     brief_at: Instant,
     upload_at: Instant,
+    /// Bursts have turns of their own, or they would keep postponing those of the other uploads.
+    burst_turn_at: Instant,
     /// When the first charge of each lane was last granted.
     lanes_moved_at: BTreeMap<Lane, Instant>,
+    shares: streams::Shares,
     timers: eviction::Timers,
     backstop: backstop::Backstop,
     outputs: VecDeque<AdmissionOutput<H, W>>,
@@ -197,6 +204,10 @@ struct Connection {
     bytes: usize,
     upload_bytes: usize,
     requests: usize,
+    /// The number of its requests that [are lasting](Account::is_lasting).
+    lasting: usize,
+    /// Whether it has a [`StreamLimit`].
+    has_share: bool,
     is_guest: bool,
     is_established: bool,
     /// Whether it has been granted a stream of lease keepalives while it was not a guest.
@@ -258,7 +269,9 @@ impl<H: Clone, W> Admission<H, W> {
             granted_at: Instant::default(),
             brief_at: Instant::default(),
             upload_at: Instant::default(),
+            burst_turn_at: Instant::default(),
             lanes_moved_at: BTreeMap::new(),
+            shares: streams::Shares::default(),
             timers: eviction::Timers::default(),
             backstop: backstop::Backstop::default(),
             outputs: VecDeque::new(),
@@ -274,6 +287,8 @@ impl<H: Clone, W> Admission<H, W> {
             bytes: 0,
             upload_bytes: 0,
             requests: 0,
+            lasting: 0,
+            has_share: false,
             is_guest: true,
             is_established: false,
             has_kept_alive: false,
@@ -288,13 +303,22 @@ impl<H: Clone, W> Admission<H, W> {
 
     /// Opens the account of a request. It must be closed before that of its connection.
     pub fn open_request(&mut self, connection: AccountId, handle: H) -> AccountId {
-        self.connection_mut(connection).requests += 1;
+        self.change_streams(connection, |it| it.requests += 1);
         self.open(self.accounts[connection.0].connection, handle)
     }
 
     /// Releases all memory of an account, which must have no waiting charge.
     pub fn close(&mut self, now: Instant, id: AccountId) {
         self.release(id, usize::MAX);
+        let is_lasting = self.accounts[id.0].is_lasting;
+        self.change_streams(id, |connection| {
+            if connection.account == id {
+                connection.has_share = false;
+            } else {
+                connection.requests -= 1;
+                connection.lasting -= usize::from(is_lasting);
+            }
+        });
         let account = self.accounts.remove(id.0);
         self.upload_bytes -= account.upload_bytes;
         let connection = &mut self.connections[account.connection];
@@ -303,7 +327,6 @@ impl<H: Clone, W> Admission<H, W> {
             let owner = self.connections.remove(account.connection).owner;
             return self.leave_owner(owner);
         }
-        connection.requests -= 1;
         connection.upload_bytes -= account.upload_bytes;
         // Eviction takes the oldest connections first. A guest's age is not reset, or it could
         // avoid eviction by sending requests.
@@ -315,12 +338,12 @@ impl<H: Clone, W> Admission<H, W> {
     /// Records that a connection has carried a request of `user`, or a request for data while
     /// authentication is off. It belongs to its first user from then on.
     pub fn trust(&mut self, id: AccountId, user: Option<&Arc<str>>) {
-        let connection = self.connection_mut(id);
+        let connection = self.connection(id);
         if !connection.is_guest {
             return;
         }
-        connection.is_guest = false;
         let (bytes, old) = (connection.bytes, connection.owner);
+        self.change_streams(id, |it| it.is_guest = false);
         self.usage.guests -= bytes;
         self.usage.trusted += bytes;
         if let Some(user) = user {
@@ -348,10 +371,9 @@ impl<H: Clone, W> Admission<H, W> {
     /// may not overtake those that wait.
     #[must_use]
     pub fn take(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
-        let is_guest = self.connection(id).is_guest;
-        let lane = Lane { kind, is_guest };
+        let lane = self.lane(id, kind);
         let is_behind = self.needs_turn(id, kind) && self.lane_heads().any(|it| it.lane == lane);
-        !is_behind && self.grant(now, id, kind, bytes)
+        !is_behind && self.grant(now, id, lane, bytes)
     }
 
     /// Queues a charge that [`take`](Self::take) did not grant.
@@ -416,9 +438,8 @@ impl<H: Clone, W> Admission<H, W> {
             0 => now + OVERDUE * percent(held / 2, self.total) / 100,
             _ => Instant::default(),
         };
-        let is_guest = connection.is_guest;
         let place = QueuePlace {
-            lane: Lane { kind, is_guest },
+            lane: self.lane(id, kind),
             rank: (rank, self.sequence),
         };
         self.sequence += 1;
@@ -593,11 +614,12 @@ impl<H: Clone, W> Admission<H, W> {
         assert_eq!(self.waiting_bytes, cost, "the memory of waiting requests");
     }
 
-    fn grant(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
-        let lacks_turn = self.needs_turn(id, kind)
+    fn grant(&mut self, now: Instant, id: AccountId, lane: Lane, bytes: usize) -> bool {
+        let kind = lane.kind;
+        let takes_turn = self.needs_turn(id, kind)
             && self.upload_bytes > 0
-            && self.upload_bytes + bytes > self.level(4)
-            && now.since(self.upload_at) < UPLOAD_TURN * percent(bytes, self.small_bytes()) / 100;
+            && self.upload_bytes + bytes > self.level(4);
+        let lacks_turn = takes_turn && !self.is_turn_due(now, id, lane, bytes);
         if lacks_turn || self.shortfall(now, self.usage, id, kind, bytes) > 0 {
             return false;
         }
@@ -608,10 +630,17 @@ impl<H: Clone, W> Admission<H, W> {
         if kind == ChargeKind::Upload && !self.connection(id).is_guest {
             self.accounts[id.0].upload_bytes += bytes;
             self.connection_mut(id).upload_bytes += bytes;
-            (self.upload_bytes, self.upload_at) = (self.upload_bytes + bytes, now);
+            self.upload_bytes += bytes;
+            if !lane.is_burst {
+                self.upload_at = now;
+            } else if takes_turn {
+                self.burst_turn_at = now;
+            }
         }
         self.force(id, bytes);
-        self.accounts[id.0].is_lasting |= kind.is_lasting();
+        if kind.is_lasting() {
+            self.set_lasting(id);
+        }
         let connection = &mut self.connections[self.accounts[id.0].connection];
         if connection.account == id {
             connection.since = now;
@@ -623,6 +652,28 @@ impl<H: Clone, W> Admission<H, W> {
         true
     }
 
+    /// See [`UPLOAD_TURN`].
+    fn is_turn_due(&self, now: Instant, id: AccountId, lane: Lane, bytes: usize) -> bool {
+        let pause = UPLOAD_TURN * percent(bytes, self.small_bytes()) / 100;
+        if !lane.is_burst {
+            return now.since(self.upload_at) >= pause;
+        }
+        // More uploads do not make a full link faster. They would take the memory for the bodies
+        // that the waiting ones are yet to receive.
+        now.since(self.burst_turn_at) >= pause
+            && self.connection(id).upload_bytes < self.small_bytes()
+            && self.upload_bytes + self.waiting_bytes + bytes <= self.level(12)
+    }
+
+    fn lane(&self, id: AccountId, kind: ChargeKind) -> Lane {
+        let connection = self.connection(id);
+        Lane {
+            kind,
+            is_guest: connection.is_guest,
+            is_burst: self.needs_turn(id, kind) && connection.is_bursting(),
+        }
+    }
+
     fn needs_turn(&self, id: AccountId, kind: ChargeKind) -> bool {
         let is_new = self.accounts[id.0].upload_bytes == 0;
         kind == ChargeKind::Upload && is_new && !self.connection(id).is_guest
@@ -630,7 +681,7 @@ impl<H: Clone, W> Admission<H, W> {
 
     fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
         let Waiter { account, bytes, .. } = self.queue[&place];
-        let is_granted = self.grant(now, account, place.lane.kind, bytes);
+        let is_granted = self.grant(now, account, place.lane, bytes);
         if is_granted && let Some(waiter) = self.dequeue(place) {
             self.granted_at = now;
             self.outputs

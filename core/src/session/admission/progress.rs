@@ -133,7 +133,9 @@ impl<H: Clone, W> Admission<H, W> {
                 .transferring_at
                 .iter()
                 .any(is_recent)
-            || connection.upload_bytes > self.accounts[waiter.account.0].upload_bytes;
+            || connection.upload_bytes > self.accounts[waiter.account.0].upload_bytes
+            // Every upload ends, and then makes room for the oldest one of a burst.
+            || place.lane.is_burst && self.upload_bytes > 0;
         is_moving && !place.lane.is_guest && !place.lane.kind.is_lasting()
     }
 

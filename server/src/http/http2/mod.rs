@@ -3,6 +3,7 @@
 
 mod request;
 mod response;
+mod stream_limit;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -17,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
+use super::client_library::is_grpc_c_core;
 use super::connection::{BoxError, HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Session};
 use super::handle::Connection;
 use super::quirks::pacing::{EARLY_RESETS_MAX, PacedStream};
@@ -24,6 +26,7 @@ use super::quirks::windows;
 use super::wake_filter::filtered;
 use crate::admission::{Action, Limit};
 use crate::config::Http2Options;
+use stream_limit::Announcer;
 
 /// How long a connection without requests stays open after GOAWAY, if its client does not complete
 /// the graceful shutdown.
@@ -46,6 +49,8 @@ struct Server<S, H> {
     session: Arc<Session<H>>,
     /// The window with which a stream begins.
     window: u32,
+    /// `None` if the limit on streams does not change.
+    announcer: Option<Announcer>,
     /// The requests that h2 has passed on.
     accepted: Arc<AtomicUsize>,
     /// The requests that h2 has answered itself.
@@ -68,6 +73,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     record.set_multiplexed();
     let window = u32::try_from(record.update(|core, _| core.stream_window()))?;
     let socket = PacedStream::new(stream, &connection);
+    let announcer =
+        (!options.is_limit_fixed).then(|| Announcer::new(record, &socket, options.streams_max));
     let mut handshake = h2::server::Builder::new()
         .max_concurrent_streams(options.streams_max)
         .max_pending_accept_reset_streams(EARLY_RESETS_MAX)
@@ -88,6 +95,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         socket,
         session: Arc::new(session),
         window,
+        announcer,
         accepted: Arc::clone(&accepted),
         rejected: 0,
         burst: 0,
@@ -108,6 +116,9 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
             () = filtered(unused) => record.drain_connection(),
         }
         server.h2.graceful_shutdown();
+        if let Some(announcer) = server.announcer.take() {
+            announcer.retire(record);
+        }
         tokio::select! {
             served = server.serve() => served,
             () = idle(&connection, &accepted, GOAWAY_TIMEOUT, || true) => Ok(()),
@@ -136,6 +147,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Server<S, H> {
             has_yielded = false;
             let polled = socket.turn(context, |context| self.poll_accept(context));
             self.count_rejected();
+            if let Some(announcer) = &mut self.announcer {
+                announcer.poll(context, self.session.connection.record(), &socket);
+            }
             polled
         });
         let served = served.await?;
@@ -147,7 +161,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Server<S, H> {
 
     fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         while let Some((request, response)) = ready!(self.h2.poll_accept(context)?) {
-            self.accepted.fetch_add(1, Relaxed);
+            if self.accepted.fetch_add(1, Relaxed) == 0
+                && let Some(announcer) = &mut self.announcer
+            {
+                announcer.is_c_core = is_grpc_c_core(request.headers());
+            }
             let (request, receiver) =
                 request::receive(&self.session.connection, request, self.window);
             let session = Arc::clone(&self.session);

@@ -6,7 +6,8 @@
 //!
 //! A proxy mixes the calls of many clients, so every header block is scanned. The scan reads only
 //! the lengths of other fields, and copies only a block that is incomplete or must change. It also
-//! counts the frames, for [`pacing`](super::pacing).
+//! counts the frames, for [`pacing`](super::pacing), and hides from h2 the acknowledgements of the
+//! settings that [`windows`](super::windows) has sent.
 
 use std::borrow::Cow;
 use std::io;
@@ -35,6 +36,10 @@ const END_HEADERS: u8 = 0x04;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
+
+const SETTINGS_ACK: [u8; FRAME_HEAD_BYTES] = [0, 0, 0, SETTINGS, 1, 0, 0, 0, 0];
+/// An empty frame of an unknown type, which h2 ignores.
+const IGNORED: [u8; FRAME_HEAD_BYTES] = [0, 0, 0, 0xff, 0, 0, 0, 0, 0];
 
 /// The index of `:authority`, with an empty value, in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
@@ -89,6 +94,10 @@ impl<S> LenientAuthority<S> {
 #[derive(Default)]
 pub(super) struct Rewriter {
     pub(super) counts: Counts,
+    /// Whether the settings of h2, which it sends only once, have been acknowledged.
+    has_first_ack: bool,
+    /// Whether later settings have not been acknowledged yet.
+    pub(super) awaits_ack: bool,
     /// Whether a header block has passed that was too long to be held back.
     has_passed_long_block: bool,
     /// Input that is held back because it is incomplete: the start of a frame head or of a header
@@ -161,6 +170,14 @@ impl Rewriter {
         while self.skip == 0 {
             parse_work::count(1);
             let head: &[u8; FRAME_HEAD_BYTES] = input.get(self.examined..)?.first_chunk()?;
+            if self.examined == 0
+                && *head == SETTINGS_ACK
+                && mem::replace(&mut self.has_first_ack, true)
+                && mem::take(&mut self.awaits_ack)
+            {
+                input.split_off(..FRAME_HEAD_BYTES)?;
+                return Some(IGNORED.to_vec().into());
+            }
             let &[_, _, _, kind, flags, ..] = head;
             let is_in_block = match self.examined {
                 0 => kind == HEADERS,

@@ -75,6 +75,8 @@ struct State<S> {
     /// Output that `stream` has not taken yet. An idle connection holds no buffer.
     batch: Vec<u8>,
     has_written: bool,
+    /// The limit on streams for the first output, unless it is that of h2.
+    first_streams: Option<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -106,12 +108,29 @@ impl<S> PacedStream<S> {
             settings: (0, Instant::now()),
             batch: Vec::new(),
             has_written: false,
+            first_streams: None,
         })))
     }
 
     /// A second handle to the stream, for h2.
     pub(crate) fn share(&self) -> Self {
         Self(Arc::clone(&self.0))
+    }
+
+    /// Announces a limit on streams in the next turn.
+    pub(crate) fn limit_streams(&self, streams: usize) {
+        let (mut state, streams) = (lock(&self.0), streams.try_into().unwrap_or(u32::MAX));
+        if state.has_written {
+            state.connection.0.windows.limit_streams(streams);
+            state.stream.rewriter.awaits_ack = true;
+        } else {
+            state.first_streams = Some(streams);
+        }
+    }
+
+    /// Whether the client has acknowledged the last change of that limit.
+    pub(crate) fn is_limit_acknowledged(&self) -> bool {
+        !lock(&self.0).stream.rewriter.awaits_ack
     }
 
     /// The requests that h2 is known to have decoded.
@@ -243,7 +262,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
             batch.extend_from_slice(slice);
         }
         if !std::mem::replace(&mut state.has_written, true) {
-            windows::withhold(&mut state.batch);
+            let streams = state.first_streams;
+            windows::withhold(&mut state.batch, streams);
         }
         Poll::Ready(Ok(length))
     }

@@ -1,0 +1,163 @@
+//! Decides how many streams a connection is invited to open, so that a burst waits in its client.
+//!
+//! The limit is the connection's lasting streams plus its *share* of brief ones. Watches and
+//! waiting locks therefore never use it up. A connection with several brief requests is *bursting*,
+//! and those divide a quarter of the budget. A client learns of a lower limit only after a round
+//! trip, so all connections divide that quarter too until they burst.
+//!
+//! The limit is only announced. A stream beyond it is accepted, and waits for memory as any other.
+
+use super::{AccountId, Admission, Connection};
+
+/// A connection bursts with this many brief requests.
+const BURST_REQUESTS: usize = 8;
+
+/// The smallest share. It is above [`BURST_REQUESTS`], so that a connection can earn a larger one.
+const SHARE_MIN: usize = 32;
+
+/// The fixed memory of a request.
+const REQUEST_BYTES: usize = 16 << 10;
+
+/// A client that has filled a limit is at most this many announcements behind.
+const RECENT_LIMITS: usize = 8;
+
+/// The number of connections that have a share, and of those that are bursting.
+#[derive(Debug, Default)]
+pub(super) struct Shares {
+    sharing: usize,
+    bursting: usize,
+}
+
+/// The limit that one connection has announced.
+#[derive(Debug)]
+pub struct StreamLimit {
+    connection: AccountId,
+    most: usize,
+    announced: usize,
+    is_acknowledged: bool,
+    /// Whether the last poll found only a few requests, and nothing to announce.
+    is_settled: bool,
+    /// The numbers of streams at which the client may have stopped because of an earlier limit.
+    recent: [usize; RECENT_LIMITS],
+    may_be_stuck: bool,
+}
+
+impl StreamLimit {
+    /// Gives a new connection its share. The limit never exceeds `most`.
+    pub fn new<H: Clone, W>(
+        admission: &mut Admission<H, W>,
+        connection: AccountId,
+        most: usize,
+    ) -> Self {
+        admission.change_streams(connection, |it| it.has_share = true);
+        Self {
+            connection,
+            most,
+            announced: admission.share(connection).min(most),
+            is_acknowledged: true,
+            is_settled: true,
+            recent: [0; RECENT_LIMITS],
+            may_be_stuck: false,
+        }
+    }
+
+    /// The first limit, or the last one that [`poll`](Self::poll) has returned.
+    #[must_use]
+    pub const fn announced(&self) -> usize {
+        self.announced
+    }
+
+    /// Whether a connection with so many open requests must be polled when they change.
+    #[must_use]
+    pub const fn needs_poll(&self, requests: usize) -> bool {
+        requests >= BURST_REQUESTS || !self.is_settled
+    }
+
+    /// Records that the client has the announced limit. No other is announced before that.
+    pub const fn on_acknowledged(&mut self) {
+        self.is_acknowledged = true;
+    }
+
+    /// Returns a new limit to announce.
+    pub fn poll<H: Clone, W>(&mut self, admission: &Admission<H, W>) -> Option<usize> {
+        let connection = admission.connection(self.connection);
+        let (lasting, share) = (connection.lasting, admission.share(self.connection));
+        if lasting >= self.announced {
+            self.remember(lasting);
+        }
+        let wanted = lasting.saturating_add(share).min(self.most);
+        // Small changes are not worth a frame, except the last one up to the maximum.
+        let is_due = wanted.abs_diff(self.announced) > share / 4
+            || wanted == self.most && self.announced < wanted;
+        self.is_settled = !is_due && connection.requests < BURST_REQUESTS;
+        self.may_be_stuck = lasting == connection.requests
+            && (SHARE_MIN..self.announced).contains(&lasting)
+            && self.recent.contains(&lasting)
+            && self.is_acknowledged;
+        if !is_due || !self.is_acknowledged {
+            return None;
+        }
+        self.remember(self.announced);
+        self.announced = wanted;
+        self.is_acknowledged = false;
+        Some(wanted)
+    }
+
+    /// Whether, at the last poll, the client had filled an earlier limit with lasting streams, and
+    /// had not used the higher one. Some clients start their queued calls only when a stream ends.
+    #[must_use]
+    pub const fn may_be_stuck(&self) -> bool {
+        self.may_be_stuck
+    }
+
+    /// Leaves the share to other connections, because this one gets no new streams.
+    pub fn retire<H: Clone, W>(self, admission: &mut Admission<H, W>) {
+        admission.change_streams(self.connection, |it| it.has_share = false);
+    }
+
+    fn remember(&mut self, streams: usize) {
+        if !self.recent.contains(&streams) {
+            self.recent.rotate_right(1);
+            self.recent[0] = streams;
+        }
+    }
+}
+
+impl Connection {
+    /// Guests do not count, so that they cannot shrink the shares of the others.
+    pub(super) const fn is_bursting(&self) -> bool {
+        !self.is_guest && self.requests - self.lasting >= BURST_REQUESTS
+    }
+}
+
+impl<H: Clone, W> Admission<H, W> {
+    /// Records that a request may stay open for as long as its client or an operator's rule wants.
+    pub fn set_lasting(&mut self, id: AccountId) {
+        let was_lasting = core::mem::replace(&mut self.accounts[id.0].is_lasting, true);
+        if !was_lasting && self.connection(id).account != id {
+            self.change_streams(id, |it| it.lasting += 1);
+        }
+    }
+
+    /// Changes an account's connection, and keeps [`Shares`] in step with it.
+    pub(super) fn change_streams(&mut self, id: AccountId, change: impl FnOnce(&mut Connection)) {
+        let connection = &mut self.connections[self.accounts[id.0].connection];
+        self.shares.sharing -= usize::from(connection.has_share);
+        self.shares.bursting -= usize::from(connection.is_bursting());
+        change(connection);
+        self.shares.sharing += usize::from(connection.has_share);
+        self.shares.bursting += usize::from(connection.is_bursting());
+    }
+
+    fn share(&self, id: AccountId) -> usize {
+        let connections = if self.connection(id).is_bursting() {
+            self.shares.bursting
+        } else {
+            self.shares.sharing
+        };
+        // A request that waits for memory buffers a full window of its body.
+        let streams = self.level(4) / (REQUEST_BYTES + self.stream_window());
+        // The rounding keeps a changing number of connections from causing many announcements.
+        (streams / connections.next_power_of_two()).max(SHARE_MIN)
+    }
+}

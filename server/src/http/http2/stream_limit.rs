@@ -1,0 +1,72 @@
+//! Tells a client the changes of core's [`StreamLimit`].
+//!
+//! gRPC's C core, at least up to 1.80, starts its queued calls only when a stream ends or another
+//! call begins, not when the limit rises. If it has filled a limit with watches or locks, the rest
+//! would wait forever. It then gets GOAWAY, after which its open streams continue, and the queued
+//! calls start on a new connection.
+
+use std::pin::Pin;
+use std::task::Context;
+use std::time::Duration;
+
+use quorate_core::session::StreamLimit;
+use tokio::time::{Sleep, sleep};
+
+use crate::admission::Record;
+use crate::http::quirks::pacing::PacedStream;
+
+/// How long such a client has to use a higher limit after acknowledging it.
+const STUCK_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub(super) struct Announcer {
+    limit: StreamLimit,
+    pub(super) is_c_core: bool,
+    /// While the client may be stuck: its open requests, and the end of its time.
+    stuck: Option<(usize, Pin<Box<Sleep>>)>,
+}
+
+impl Announcer {
+    /// Sets the first limit of a connection that has not written anything yet.
+    pub(super) fn new<S>(record: &Record, socket: &PacedStream<S>, most: u32) -> Self {
+        let limit = record.update(|core, id| StreamLimit::new(core, id, most as usize));
+        socket.limit_streams(limit.announced());
+        Self {
+            limit,
+            is_c_core: false,
+            stuck: None,
+        }
+    }
+
+    /// Runs after each turn of the connection.
+    pub(super) fn poll<S>(
+        &mut self,
+        context: &mut Context<'_>,
+        record: &Record,
+        socket: &PacedStream<S>,
+    ) {
+        let requests = record.open_requests();
+        if !self.limit.needs_poll(requests) {
+            return;
+        }
+        if socket.is_limit_acknowledged() {
+            self.limit.on_acknowledged();
+        }
+        if let Some(streams) = record.update(|core, _| self.limit.poll(core)) {
+            socket.limit_streams(streams);
+            context.waker().wake_by_ref();
+        }
+        let earlier = self.stuck.take().filter(|(before, _)| *before == requests);
+        if self.is_c_core && self.limit.may_be_stuck() && !record.is_draining() {
+            let stuck = earlier.unwrap_or_else(|| (requests, Box::pin(sleep(STUCK_TIMEOUT))));
+            let (_, timer) = self.stuck.insert(stuck);
+            if timer.as_mut().poll(context).is_ready() {
+                record.drain_connection();
+            }
+        }
+    }
+
+    /// See [`StreamLimit::retire`].
+    pub(super) fn retire(self, record: &Record) {
+        record.update(|core, _| self.limit.retire(core));
+    }
+}
