@@ -36,8 +36,8 @@ mod windows;
 
 pub use admission::{
     AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Claim, Demand,
-    Direction, Eviction, FairQueue, Measure, OpenAccount, QueuePlace, Quotas, RATE_MIN, Rates,
-    Reservation, RuleCounts, StreamLimit, Vacancy, WAIT_MAX, WaitId, WriteWeight,
+    Direction, Eviction, FairQueue, Measure, OpenAccount, Prepaid, QueuePlace, Quotas, RATE_MIN,
+    Rates, Reservation, RuleCounts, StreamLimit, Vacancy, WAIT_MAX, WaitId, WriteWeight,
 };
 pub use authorization::{Authorization, Completion, Step};
 #[doc(hidden)]

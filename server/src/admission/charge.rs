@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::session::{BODY_COPIES, ChargeKind, QueuePlace};
+use quorate_core::session::{ChargeKind, QueuePlace};
 use quorate_runtime::UnreadMeter;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
 use super::lock;
-use super::record::{Record, SMALL_BODY_BYTES_MAX};
+use super::record::Record;
 use super::report::Limit;
 
 /// The pause before a message that cannot be refused tries again to get into the queue.
@@ -72,12 +72,11 @@ impl Record {
     }
 
     pub(crate) async fn hold_body(&self, bytes: usize) -> Result<(), Refused> {
-        let memory = BODY_COPIES * bytes + self.0.live.deferred_bytes.swap(0, Relaxed);
-        if bytes <= SMALL_BODY_BYTES_MAX {
-            return self.hold(ChargeKind::Brief, memory).await;
+        let (kind, memory) = self.update(|core, id| core.body_charge(id, bytes));
+        self.hold(kind, memory).await?;
+        if kind == ChargeKind::Upload {
+            self.0.live.upload_bytes.fetch_add(bytes, Relaxed);
         }
-        self.hold(ChargeKind::Upload, memory).await?;
-        self.0.live.upload_bytes.fetch_add(bytes, Relaxed);
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use futures_util::task::AtomicWaker;
 use http::header::HeaderValue;
 use http::request::Parts;
 use quorate_core::Instant as CoreInstant;
-use quorate_core::session::{AccountId, BODY_COPIES, ChargeKind, Measure, WAIT_MAX};
+use quorate_core::session::{AccountId, ChargeKind, Measure, Prepaid, WAIT_MAX};
 use quorate_core::store::Rule;
 use quorate_runtime::Owner;
 use tokio::sync::SetOnce;
@@ -25,19 +25,6 @@ use super::lock;
 use super::report::{Action, Limit};
 use super::rules::Metered;
 use crate::usage::{Activity, Facts, rule_label};
-
-/// The fixed memory of a request: what its transport has allocated before anything can refuse it,
-/// and what its handler needs.
-const TRANSPORT_BYTES: usize = 4 << 10;
-const HANDLER_BYTES: usize = 12 << 10;
-
-/// While memory is short, a request whose body has no known length gets this much of its handler's
-/// memory only with that body. Some clients send all heads of a burst first, and those requests
-/// would otherwise leave no memory for their bodies.
-const DEFERRED_BYTES: usize = 10 << 10;
-
-/// A body of up to this length is part of its request's first charge. A larger one is an upload.
-pub(crate) const SMALL_BODY_BYTES_MAX: usize = 8 << 10;
 
 pub(crate) enum User {
     Anonymous,
@@ -58,16 +45,13 @@ pub(crate) struct State {
     connection: Option<Record>,
     client: Option<SocketAddr>,
     started: CoreInstant,
-    /// Set if the first charge covers the handler, to the bytes of the body that it covers too.
-    prepaid_body: Option<usize>,
+    prepaid: Prepaid,
     pub(super) live: Live,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Live {
     pub(super) upload_bytes: AtomicUsize,
-    /// [`DEFERRED_BYTES`], if they are yet to be charged.
-    pub(super) deferred_bytes: AtomicUsize,
     /// The longest chunk of the response that needs no charge of its own.
     pub(super) covered_bytes: AtomicUsize,
     /// The memory of the chunks of the response that the transport has yet to write.
@@ -95,52 +79,39 @@ impl Record {
     pub(crate) fn for_connection(budget: &Arc<Budget>, client: Option<SocketAddr>) -> Self {
         let address = address_name(client);
         Self::new(budget, None, client, |core, now, handle| {
-            (core.open_connection(now, &address, handle), None)
+            (
+                core.open_connection(now, &address, handle),
+                Prepaid::default(),
+            )
         })
     }
 
-    /// Opens the record of a request on this connection. If memory is plentiful, one charge covers
-    /// its head, its handler and, if that has a known and small length, its body.
+    /// Opens the record of a request on this connection, with its first charge.
     pub(crate) fn for_request(&self, head_bytes: usize, body_bytes: Option<u64>) -> Self {
-        let body = body_bytes.and_then(|it| usize::try_from(it).ok());
-        let body = body.filter(|&it| it <= SMALL_BODY_BYTES_MAX).unwrap_or(0);
-        let allocated = TRANSPORT_BYTES + head_bytes;
-        let all = allocated + HANDLER_BYTES + BODY_COPIES * body;
         self.link().requests.fetch_add(1, Relaxed);
         let open = |core: &mut Core, now, handle| {
             let id = core.open_request(self.0.id, handle);
-            // Otherwise a burst could use up the budget before its last heads are charged, which
-            // closes a guest's connection.
-            let may_prepay = core.is_plentiful() && !self.is_guest();
-            let is_prepaid = may_prepay && core.take(now, id, ChargeKind::Brief, all);
-            if !is_prepaid {
-                core.force_input(now, id, allocated);
-            }
-            (id, is_prepaid.then_some(body))
+            (id, core.charge_head(now, id, head_bytes, body_bytes))
         };
-        let record = Self::new(&self.0.budget, Some(self), self.0.client, open);
-        if body_bytes.is_none() && record.0.prepaid_body.is_none() {
-            record.0.live.deferred_bytes.store(DEFERRED_BYTES, Relaxed);
-        }
-        record
+        Self::new(&self.0.budget, Some(self), self.0.client, open)
     }
 
     fn new(
         budget: &Arc<Budget>,
         connection: Option<&Self>,
         client: Option<SocketAddr>,
-        open: impl FnOnce(&mut Core, CoreInstant, Weak<State>) -> (AccountId, Option<usize>),
+        open: impl FnOnce(&mut Core, CoreInstant, Weak<State>) -> (AccountId, Prepaid),
     ) -> Self {
         let started = budget.now();
         Self(Arc::new_cyclic(|handle| {
-            let (id, prepaid_body) = budget.update(|core| open(core, started, Weak::clone(handle)));
+            let (id, prepaid) = budget.update(|core| open(core, started, Weak::clone(handle)));
             State {
                 budget: Arc::clone(budget),
                 id,
                 connection: connection.cloned(),
                 client,
                 started,
-                prepaid_body,
+                prepaid,
                 live: Live::default(),
             }
         }))
@@ -243,17 +214,14 @@ impl Record {
     /// Waits for the memory of a request's handler, which it holds as long as `kind` says. Most
     /// requests have it from their first charge.
     pub(crate) async fn admit(&self, kind: ChargeKind) -> Result<(), Refused> {
-        match self.0.prepaid_body {
-            Some(_) if kind == ChargeKind::Brief => return Ok(()),
-            Some(_) => self.update(|core, id| core.release(id, HANDLER_BYTES)),
-            None => {}
+        if self.0.prepaid.covers_handler(kind) {
+            return Ok(());
         }
-        let deferred = &self.0.live.deferred_bytes;
         if kind != ChargeKind::Brief {
             self.set_lasting();
-            deferred.store(0, Relaxed);
         }
-        Box::pin(self.hold(kind, HANDLER_BYTES - deferred.load(Relaxed))).await
+        let bytes = self.update(|core, id| core.handler_charge(id, self.0.prepaid, kind));
+        Box::pin(self.hold(kind, bytes)).await
     }
 
     /// Lets the client open another stream beside this request, which may stay open for long.
@@ -266,7 +234,7 @@ impl Record {
 
     /// The bytes of the request's body that its first charge covers.
     pub(crate) fn prepaid_body(&self) -> usize {
-        self.0.prepaid_body.unwrap_or(0)
+        self.0.prepaid.body_bytes()
     }
 
     /// Makes every wait end shortly before the client gives up, so that it learns the outcome.

@@ -37,6 +37,7 @@ mod fair_queue;
 mod progress;
 mod quotas;
 mod rates;
+mod requests;
 mod streams;
 mod write_window;
 
@@ -50,6 +51,7 @@ pub use fair_queue::{Claim, FairQueue};
 pub use progress::{Direction, RATE_MIN, WAIT_MAX};
 pub use quotas::{Quotas, Reservation};
 pub use rates::{Demand, Rates, RuleCounts, WaitId};
+pub use requests::Prepaid;
 use slab::Slab;
 pub use streams::StreamLimit;
 pub use write_window::WriteWeight;
@@ -229,6 +231,8 @@ struct Account<H> {
     connection: usize,
     bytes: usize,
     upload_bytes: usize,
+    /// The part of its handler's memory that is charged with its body.
+    deferred_bytes: usize,
     stalled_since: Option<Instant>,
     transfer: Option<progress::Transfer>,
     /// It may stay open for as long as its client wants.
@@ -800,6 +804,7 @@ impl<H: Clone, W> Admission<H, W> {
             connection,
             bytes: 0,
             upload_bytes: 0,
+            deferred_bytes: 0,
             stalled_since: None,
             transfer: None,
             is_lasting: false,

@@ -7,6 +7,7 @@
 //!
 //! The limit is only announced. A stream beyond it is accepted, and waits for memory as any other.
 
+use super::requests::REQUEST_BYTES;
 use super::{AccountId, Admission, Connection};
 
 /// A connection bursts with this many brief requests.
@@ -14,9 +15,6 @@ const BURST_REQUESTS: usize = 8;
 
 /// The smallest share. It is above [`BURST_REQUESTS`], so that a connection can earn a larger one.
 const SHARE_MIN: usize = 32;
-
-/// The fixed memory of a request.
-const REQUEST_BYTES: usize = 16 << 10;
 
 /// A client that has filled a limit is at most this many announcements behind.
 const RECENT_LIMITS: usize = 8;
