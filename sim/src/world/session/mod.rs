@@ -4,6 +4,7 @@
 //! A [`Task`] runs a little after the event that wakes it, so the member moves on in between. Tasks
 //! exist only in the fault phase. Their progress is checked whenever their member is idle.
 
+mod bursts;
 mod driver;
 mod episodes;
 mod link;

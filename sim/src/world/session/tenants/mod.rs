@@ -17,7 +17,7 @@ use quorate_core::store::{Operation, Store};
 use quorate_core::{Duration, Instant};
 
 use super::link::{Link, Outgoing};
-use super::{SessionEvent, Tasks};
+use super::{SessionEvent, Tasks, bursts};
 use crate::check::linearizability::Invocation;
 use crate::check::session::Submission;
 use crate::check::{Verdict, Violation};
@@ -108,6 +108,7 @@ impl Tasks<'_> {
         }
         let draw = &mut self.sessions.draw();
         let now = self.nodes[node_index].clock.read(self.ctx.now);
+        let is_first = self.sessions.servers.is_empty();
         if !self.sessions.servers.contains_key(&node_index) {
             self.ctx.faults.counters.record(FaultId::TENANTS);
             let server = Server {
@@ -123,6 +124,10 @@ impl Tasks<'_> {
         }
         let server = (self.sessions.servers.get_mut(&node_index)).expect("it was just started");
         let verdict = server.tick(now, self.nodes.replica(node_index).store(), draw);
+        // The drill shares nothing with the members, so a few of them in a run are enough.
+        if is_first && self.checks.is_enabled() {
+            bursts::run(draw)?;
+        }
         match verdict {
             Err(violation) if self.checks.is_enabled() => {
                 Err(Violation::new(violation.id, &[node_index], violation.what))

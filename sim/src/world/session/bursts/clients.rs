@@ -1,0 +1,103 @@
+//! The clients of a drill: their calls, their links, and how they obey the limit on streams.
+
+use std::collections::VecDeque;
+
+use quorate_core::session::{AccountId, StreamLimit};
+
+use crate::rng::Draw;
+
+/// The bytes per tick of a link with 10 Mbit/s, and of one with 100 Mbit/s.
+const SLOW: usize = 125_000;
+pub(super) const FAST: usize = 10 * SLOW;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Call {
+    /// A write of so many bytes.
+    Put(usize),
+    /// A read with a response of so many bytes.
+    Get(usize),
+    /// A watch or a waiting lock.
+    Lasting,
+}
+
+#[derive(Debug)]
+pub(super) struct Client {
+    pub queued: VecDeque<Call>,
+    /// The bytes per tick that its link moves in each direction.
+    pub link_bytes: usize,
+    /// Whether it sends one whole body after the other, instead of a frame of each in turn.
+    pub is_sequential: bool,
+    /// Whether it starts queued calls only when a stream has ended, as gRPC's C core does.
+    pub ignores_raises: bool,
+    pub may_start: bool,
+    pub connection: Option<Connection>,
+    /// By direction, the streams that have something to move, in the order of their turns.
+    pub turns: [VecDeque<AccountId>; 2],
+}
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub account: AccountId,
+    /// `None` if the member announces a fixed, high limit.
+    pub limit: Option<StreamLimit>,
+    pub open: usize,
+}
+
+/// The member's settings, and its clients. The first is the *bystander*, which makes one call at a
+/// time.
+pub(super) struct Scenario {
+    pub budget_bytes: usize,
+    pub is_limit_fixed: bool,
+    pub clients: Vec<Client>,
+}
+
+impl Client {
+    fn new(calls: Vec<Call>, link_bytes: usize, draw: &mut Draw) -> Self {
+        Self {
+            queued: calls.into(),
+            link_bytes,
+            is_sequential: draw.percent(30),
+            ignores_raises: draw.percent(30),
+            may_start: true,
+            connection: None,
+            turns: Default::default(),
+        }
+    }
+}
+
+impl Scenario {
+    pub(super) fn random(draw: &mut Draw) -> Self {
+        let mut clients = vec![Client::new(Vec::new(), FAST, draw)];
+        if draw.one_in(5) {
+            // Without a share, the responses fill the smallest budget.
+            clients.push(Client::new(vec![Call::Get(60_000); 300], SLOW, draw));
+            return Self {
+                budget_bytes: 16 << 20,
+                is_limit_fixed: true,
+                clients,
+            };
+        }
+        for _ in 0..*draw.pick(&[1, 1, 2, 4]) {
+            let (call, count, link_bytes) = *draw.pick(&[
+                (Call::Get(60_000), 1_500, FAST),
+                (Call::Put(64 << 10), 1_000, FAST),
+                (Call::Put(100), 3_000, FAST),
+                (Call::Put(1_000_000), 80, 10 * FAST),
+                (Call::Put(64 << 10), 800, SLOW),
+                (Call::Put(1_000_000), 50, SLOW),
+            ]);
+            let mut calls = vec![Call::Lasting; *draw.pick(&[2, 2, 300])];
+            calls.extend(vec![call; count]);
+            if draw.one_in(4) {
+                calls.reverse();
+            }
+            clients.push(Client::new(calls, link_bytes, draw));
+        }
+        Self {
+            // The defaults for 256 MiB, 512 MiB and 8 GiB of memory.
+            budget_bytes: *draw.pick(&[64, 128, 2_048]) << 20,
+            is_limit_fixed: false,
+            clients,
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! Takes each call of a drill through the stages that it has in the server.
+
+use quorate_core::session::{
+    AccountId, AdmissionOutput, ChargeKind, Claim, Direction, QueuePlace, RATE_MIN, WAIT_MAX,
+    WriteWeight,
+};
+use quorate_core::{Config, Duration, Instant};
+
+use super::clients::{Call, FAST};
+use super::{BYSTANDER, Drill};
+use crate::check::{Verdict, ensure};
+
+const HEAD_BYTES: usize = 800;
+const FRAME_BYTES: usize = 16 << 10;
+/// The bytes that commit in one tick, unless one write is larger.
+const COMMIT_BYTES: usize = 2 * FAST;
+/// The server's grace period for a body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest that the bystander may wait at one stage while commits go on. The first few uploads
+/// of each burst take turns with its own, which overtakes them after two seconds.
+const BYSTANDER_WAIT_MAX: Duration = Duration::from_millis(2_500);
+
+#[derive(Debug)]
+pub(super) struct Stream {
+    pub client: usize,
+    pub call: Call,
+    stage: Stage,
+    /// When the stage began, or was last given more time.
+    since: Instant,
+    /// The bytes of its body or response that have crossed the link.
+    moved: usize,
+    /// The part of its body that has arrived while its handler did not read.
+    buffered: usize,
+    is_window_shut: bool,
+    place: Option<QueuePlace>,
+    claim: Option<Claim<usize>>,
+}
+
+/// What a call waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    HandlerMemory,
+    /// The first frame of its body, which has the length.
+    Length,
+    BodyMemory,
+    Body,
+    WriteWindow,
+    Commit,
+    ResponseMemory,
+    Response,
+    Nothing,
+}
+
+impl Call {
+    const fn bytes(self) -> usize {
+        match self {
+            Self::Put(bytes) | Self::Get(bytes) => bytes,
+            Self::Lasting => 0,
+        }
+    }
+}
+
+impl Drill {
+    pub(super) fn open(&mut self, client: usize, connection: AccountId, call: Call) -> Verdict {
+        let id = self.admission.open_request(connection, ());
+        let length = matches!(call, Call::Get(_)).then_some(0);
+        let prepaid = self.admission.charge_head(self.now, id, HEAD_BYTES, length);
+        self.admission.trust(id, None);
+        let stream = Stream {
+            client,
+            call,
+            stage: Stage::HandlerMemory,
+            since: self.now,
+            moved: 0,
+            buffered: 0,
+            is_window_shut: false,
+            place: None,
+            claim: None,
+        };
+        self.streams.insert(id, stream);
+        let mut kind = ChargeKind::Brief;
+        match call {
+            Call::Put(_) => self.join_link(id, Direction::Input),
+            Call::Get(_) => {}
+            Call::Lasting => {
+                kind = ChargeKind::Lasting;
+                self.admission.set_lasting(id);
+            }
+        }
+        if prepaid.covers_handler(kind) {
+            return self.on_granted(id);
+        }
+        let bytes = self.admission.handler_charge(id, prepaid, kind);
+        self.charge(id, Stage::HandlerMemory, (kind, bytes))
+    }
+
+    /// Moves one tick's worth of frames over a client's link.
+    pub(super) fn move_frames(&mut self, client: usize, direction: Direction) -> Verdict {
+        let mut left = self.clients[client].link_bytes;
+        while left > 0
+            && let Some(id) = self.clients[client].turns[direction as usize].pop_front()
+        {
+            let window = self.admission.stream_window();
+            let stream = self.stream(id);
+            if stream.buffered >= window {
+                stream.is_window_shut = true;
+                continue;
+            }
+            let bytes = FRAME_BYTES.min(stream.call.bytes() - stream.moved);
+            stream.moved += bytes;
+            let (stage, is_complete) = (stream.stage, stream.moved == stream.call.bytes());
+            left = left.saturating_sub(bytes);
+            self.admission
+                .record_flow(self.now, id, direction, bytes as u64);
+            let client = &mut self.clients[client];
+            let turns = &mut client.turns[direction as usize];
+            if !is_complete && client.is_sequential && direction == Direction::Input {
+                turns.push_front(id);
+            } else if !is_complete {
+                turns.push_back(id);
+            }
+            if matches!(stage, Stage::Length | Stage::Body) {
+                self.admission.record_progress(self.now, id);
+                self.read_body(id)?;
+            } else if direction == Direction::Input {
+                self.stream(id).buffered += bytes;
+                self.admission.force_input(self.now, id, bytes);
+            } else if is_complete {
+                self.close(id);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn commit(&mut self) {
+        let mut left = COMMIT_BYTES;
+        while left > 0
+            && let Some((id, bytes)) = self.log.pop_front()
+        {
+            left = left.saturating_sub(bytes);
+            self.close(id);
+        }
+        self.propose_granted();
+    }
+
+    pub(super) fn deliver_verdicts(&mut self) -> Verdict {
+        for output in self.admission.poll(self.now) {
+            if let AdmissionOutput::Granted(id) = output {
+                self.on_granted(id)?;
+            } else {
+                let used = self.admission.used();
+                return ensure(false, "B15", &[], || {
+                    format!("with {used} bytes in use, a burst causes {output:?}")
+                });
+            }
+        }
+        // The leader's limit is for the writes of all members, and keepalives need room too.
+        let limits = Config::default();
+        let (count, bytes) = (
+            self.log.len(),
+            self.log.iter().map(|it| it.1).sum::<usize>(),
+        );
+        let fits =
+            count < limits.proposals_max && bytes * self.members < limits.uncommitted_bytes_max;
+        ensure(fits, "B15", &[], || {
+            format!(
+                "one of {} members has {count} writes of {bytes} bytes in flight",
+                self.members
+            )
+        })
+    }
+
+    pub(super) fn check_timeouts(&mut self) -> Verdict {
+        let (now, admission) = (self.now, &mut self.admission);
+        for (&id, stream) in &mut self.streams {
+            let waited = now.since(stream.since);
+            let body_time = BODY_TIMEOUT + Duration::from_secs(stream.moved as u64 / RATE_MIN);
+            // With a fixed limit, one client may take the memory for large requests.
+            let may_go_on = if stream.client == BYSTANDER && !self.is_limit_fixed {
+                stream.stage == Stage::Commit
+                    || waited.min(now.since(self.paused_at)) <= BYSTANDER_WAIT_MAX
+            } else if let Some(place) = stream.place.filter(|_| waited >= WAIT_MAX) {
+                stream.since = now;
+                admission.may_keep_waiting(now, place)
+            } else if matches!(stream.stage, Stage::Length | Stage::Body) && waited >= body_time {
+                stream.since = now;
+                admission.extend_transfer(now, id)
+            } else {
+                true
+            };
+            ensure(may_go_on, "B15", &[], || {
+                format!("during a burst, a call times out after {waited:?}: {stream:?}")
+            })?;
+        }
+        Ok(())
+    }
+
+    fn charge(
+        &mut self,
+        id: AccountId,
+        stage: Stage,
+        (kind, bytes): (ChargeKind, usize),
+    ) -> Verdict {
+        self.enter(id, stage);
+        if self.admission.take(self.now, id, kind, bytes) {
+            return self.on_granted(id);
+        }
+        let place = self.admission.wait(self.now, id, kind, bytes, id).ok();
+        let (used, stream) = (self.admission.used(), self.stream(id));
+        stream.place = place;
+        ensure(place.is_some(), "B15", &[], || {
+            format!("with {used} bytes in use, a call of a burst may not wait: {stream:?}")
+        })
+    }
+
+    fn on_granted(&mut self, id: AccountId) -> Verdict {
+        let stream = self.stream(id);
+        stream.place = None;
+        match (stream.call, stream.stage) {
+            (Call::Lasting, _) => self.enter(id, Stage::Nothing),
+            (Call::Get(bytes), Stage::HandlerMemory) => {
+                self.charge(id, Stage::ResponseMemory, (ChargeKind::Brief, bytes))?;
+            }
+            (Call::Get(_), _) => {
+                self.enter(id, Stage::Response);
+                self.admission.finish(self.now, id);
+                self.join_link(id, Direction::Output);
+            }
+            (Call::Put(_), Stage::HandlerMemory) => {
+                self.enter(id, Stage::Length);
+                self.read_body(id)?;
+            }
+            (Call::Put(_), _) => {
+                self.enter(id, Stage::Body);
+                self.read_body(id)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The handler takes what has arrived, which opens the stream's window.
+    fn read_body(&mut self, id: AccountId) -> Verdict {
+        let stream = self.stream(id);
+        let (stage, moved, bytes) = (stream.stage, stream.moved, stream.call.bytes());
+        let buffered = std::mem::take(&mut stream.buffered);
+        if std::mem::take(&mut stream.is_window_shut) {
+            self.join_link(id, Direction::Input);
+        }
+        self.admission.release(id, buffered);
+        if stage == Stage::Length && moved > 0 {
+            let charge = self.admission.body_charge(id, bytes);
+            self.charge(id, Stage::BodyMemory, charge)?;
+        } else if moved < bytes {
+            self.admission
+                .await_transfer(self.now, id, Direction::Input);
+        } else {
+            self.write(id, bytes);
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, id: AccountId, bytes: usize) {
+        let permits = WriteWeight::single(bytes).permits(self.members);
+        let client = self.stream(id).client;
+        self.enter(id, Stage::WriteWindow);
+        let claim = if bytes <= FRAME_BYTES
+            && let Some(claim) = self.window.take_uncontended(permits)
+        {
+            self.propose(id);
+            claim
+        } else {
+            self.window.request(client, permits, id)
+        };
+        self.stream(id).claim = Some(claim);
+        self.propose_granted();
+    }
+
+    fn propose_granted(&mut self) {
+        while let Some(id) = self.window.grant_next() {
+            self.propose(id);
+        }
+    }
+
+    fn propose(&mut self, id: AccountId) {
+        self.enter(id, Stage::Commit);
+        self.log.push_back((id, self.streams[&id].call.bytes()));
+    }
+
+    fn close(&mut self, id: AccountId) {
+        let stream = self.streams.remove(&id).expect("it is open");
+        if let Some(claim) = &stream.claim {
+            self.window.release(claim);
+        }
+        self.admission.close(self.now, id);
+        let client = &mut self.clients[stream.client];
+        client.may_start = true;
+        client
+            .connection
+            .as_mut()
+            .expect("GOAWAY leaves only lasting streams")
+            .open -= 1;
+    }
+
+    fn join_link(&mut self, id: AccountId, direction: Direction) {
+        self.clients[self.streams[&id].client].turns[direction as usize].push_back(id);
+    }
+
+    fn enter(&mut self, id: AccountId, stage: Stage) {
+        let (now, stream) = (self.now, self.stream(id));
+        stream.stage = stage;
+        stream.since = now;
+    }
+
+    fn stream(&mut self, id: AccountId) -> &mut Stream {
+        self.streams.get_mut(&id).expect("it is open")
+    }
+}
