@@ -88,7 +88,7 @@ release_tier=(
 # These run only when named. docs/contributing.md says what each is for.
 tool_gates=(
     coverage
-    {corruption,file_faults,client_trouble,v3,dist}_full
+    {corruption,file_faults,client_trouble,bursts,v3,dist}_full
     console_large
     btrfs
     arm64

@@ -94,19 +94,37 @@ gate_kubernetes_outages() {
     timeout 600 "$interop/kubernetes/outages.py" "$quorate"
 }
 
-gate_v3_clients() {
-    local PATH=$PATH
-    need_etcd_3_5
+need_burst_clients() {
     need_clientv3
-    need_coredns
+    need tc iproute2
     need npm npm
-    cached patroni-4.1 from_pypi 'patroni[etcd3,psycopg3]==4.1.*'
     cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
+    need_python_clients
+}
+
+bursts() {
+    NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 3600 "$interop/bursts/run" "$@"
+}
+
+gate_bursts_full() {
+    local PATH=$PATH:/usr/sbin
+    need_burst_clients
+    need_optimized quorate
+    bursts "${optimized:?}/quorate"
+}
+
+gate_v3_clients() {
+    local PATH=$PATH:/usr/sbin
+    need_etcd_3_5
+    need_burst_clients
+    need_coredns
+    cached patroni-4.1 from_pypi 'patroni[etcd3,psycopg3]==4.1.*'
     need_server
     isolate
     timeout 600 "$interop/etcdctl/commands.py" "$quorate" --short
     NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 600 \
         "$interop/libraries/libraries.py" "$quorate"
+    bursts "$quorate" --memory 512 --bursts slow-gets large-puts streams
     # Patroni depends on dnspython, which the CoreDNS test uses too.
     PATH=$tools/patroni-4.1/bin:$PATH
     timeout 600 "$interop/patroni/dcs.py" "$quorate"

@@ -8,7 +8,7 @@ from .cases import argument_parser, equal, run_cases
 from .client import Response, b64, open_stream, request
 from .cluster import Cluster, Member, Server, member_flags
 from .ports import free_port, free_url
-from .process import Exited, Process, build_go, enter_namespaces, new_directory, run
+from .process import Exited, Process, build_go, enter_namespaces, memory_size, new_directory, run
 from .wait import TIMEOUT, eventually
 
 __all__ = [
@@ -28,6 +28,7 @@ __all__ = [
     "free_port",
     "free_url",
     "member_flags",
+    "memory_size",
     "new_directory",
     "open_stream",
     "request",

@@ -1,12 +1,13 @@
 """Runs programs, in the foreground or the background, and removes what they leave behind."""
 
 import atexit
+import contextlib
 import os
 import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Self
 
@@ -49,6 +50,18 @@ def enter_namespaces() -> None:
     run("ip", "link", "set", "lo", "up")
 
 
+@contextlib.contextmanager
+def memory_size(mebibytes: int) -> Iterator[None]:
+    """Shows programs a machine of this size, unless it is 0. Call `enter_namespaces` first."""
+    with contextlib.ExitStack() as cleanup:
+        if mebibytes:
+            meminfo = new_directory() / "meminfo"
+            meminfo.write_text(f"MemTotal: {mebibytes << 10} kB\n")
+            run("mount", "--bind", meminfo, "/proc/meminfo")
+            cleanup.callback(run, "umount", "--lazy", "/proc/meminfo")
+        yield
+
+
 class Exited(Exception):
     """A process ended while a test was waiting for it."""
 
@@ -77,6 +90,11 @@ class Process:
 
     def is_running(self) -> bool:
         return self.child.poll() is None
+
+    def peak_memory(self) -> int:
+        """The most bytes that have been resident in this run, including the pages of files."""
+        status = Path(f"/proc/{self.child.pid}/status").read_text()
+        return int(status.partition("VmHWM:")[2].split()[0]) << 10
 
     def output(self) -> str:
         return self.log.read_text(errors="replace")
