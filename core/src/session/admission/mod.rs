@@ -2,29 +2,9 @@
 //! theirs.
 //!
 //! Each connection and each request has an *account*, and a *charge* adds bytes to one. Clients
-//! have no fixed shares. Instead, a charge may raise the total use only to the *level* of its kind,
-//! in sixteenths of the budget. A connection "holds little" (is *modest*) if it has at most 1/32 of
-//! the budget. A charge is *tiny* up to 96 KiB. An *upload* is a request body of more than a few
-//! KiB, and a *probe* is a health check.
-//!
-//! | Sixteenths | Charge |
-//! |---|---|
-//! | 12 | Any |
-//! | 12.5 | Any charge of a connection that holds little |
-//! | 13 | A keepalive stream, or any charge of a user or address with under half of the budget |
-//! | 13.5 | A keepalive stream of a connection that has had one before |
-//! | 14 | A new connection; a request or message of up to 1/32 of the budget |
-//! | 15 | A login or probe; one upload, and the rest of those that have begun |
-//! | 16 | A tiny request of a connection that holds little |
-//!
-//! For example, if clients hold 55 MiB of a 64 MiB budget (13.75 sixteenths), a charge of 4 MiB for
-//! a response must wait, while one of 10 KiB on a connection that holds little is granted.
-//!
-//! Short-lived charges have the higher levels, so watches cannot starve the writes that feed them.
-//! For a long-lived stream, only the memory of *established* connections counts toward the level:
-//! those that have been granted a stream. The others can be evicted, so there is always memory for
-//! a probe or a login. *Guests* together hold at most eleven sixteenths. They are the connections
-//! without a login or, if authentication is off, without a request for data so far.
+//! have no fixed shares. Instead, a charge may raise the total use only to one of the [`levels`].
+//! An *upload* is a request body of more than a few KiB. *Guests* are the connections without a
+//! login or, if authentication is off, without a request for data so far.
 //!
 //! A charge that does not fit waits, while [`eviction`] takes memory from clients that make no
 //! progress. Memory that is already allocated cannot wait, so the budget can be overdrawn.
@@ -34,17 +14,19 @@
 mod backstop;
 mod eviction;
 mod fair_queue;
+mod grants;
+mod levels;
 mod progress;
 mod quotas;
 mod rates;
 mod requests;
 mod streams;
+#[cfg(test)]
+mod tests;
 mod write_window;
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
-use alloc::vec::Vec;
-use core::ops::Bound;
 
 pub use eviction::{Cause, Eviction, Measure, Vacancy};
 pub use fair_queue::{Claim, FairQueue};
@@ -371,105 +353,6 @@ impl<H: Clone, W> Admission<H, W> {
         self.await_client(now, id);
     }
 
-    /// Adds `bytes` to an account if they fit now, and returns whether they did. A new upload also
-    /// may not overtake those that wait.
-    #[must_use]
-    pub fn take(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
-        let lane = self.lane(id, kind);
-        let is_behind = self.needs_turn(id, kind) && self.lane_heads().any(|it| it.lane == lane);
-        !is_behind && self.grant(now, id, lane, bytes)
-    }
-
-    /// Queues a charge that [`take`](Self::take) did not grant.
-    ///
-    /// # Errors
-    /// Returns `handle` if the charge can never fit, or if waiting itself would exceed the budget.
-    pub fn wait(
-        &mut self,
-        now: Instant,
-        id: AccountId,
-        kind: ChargeKind,
-        bytes: usize,
-        handle: W,
-    ) -> Result<QueuePlace, W> {
-        let (account, connection) = (&self.accounts[id.0], self.connection(id));
-        let is_upload = kind == ChargeKind::Upload;
-        // Waiting costs the memory that the request holds, and the body that arrives meanwhile.
-        let buffered = (bytes / BODY_COPIES).min(self.stream_window()) * usize::from(is_upload);
-        let cost = account.bytes.min(self.small_bytes()) + buffered;
-        // A charge may wait only within two limits: `waiting_max` on the cost of all waiters, and
-        // `used_max` on the memory in use. An upload that has begun is exempt from the first. Once
-        // waiters cost over a sixteenth, uploads and costly waiters get lower limits than the rest.
-        // The rest may wait even if the budget is overdrawn by a quarter (level 20), because
-        // eviction is already ending that overdraft.
-        let (waiting_max, used_max) = if account.upload_bytes > 0 {
-            (usize::MAX, self.level(20))
-        } else if (is_upload || cost > eviction::LARGE_BYTES) && self.waiting_bytes > self.level(1)
-        {
-            (self.level(10), self.total)
-        } else {
-            (self.level(11), self.level(20))
-        };
-        // Refuse at once what is unlikely to be granted: an account that would alone exceed the
-        // level for any charge, a guest's stream, or a stream in its `REFUSAL_PERIOD`.
-        let is_hopeless = match kind {
-            ChargeKind::Brief | ChargeKind::Upload => {
-                bytes > self.small_bytes() && account.bytes + bytes > self.level(12)
-            }
-            ChargeKind::Lasting => {
-                let is_recent = |at| now.since(at) < REFUSAL_PERIOD;
-                let is_guest_stream = connection.is_guest && connection.account != id;
-                is_guest_stream
-                    || account.refused_at.is_some_and(is_recent)
-                    || account.bytes + bytes > self.level(12)
-            }
-            ChargeKind::Keepalive => false,
-        };
-        // Guests' memory counts only against guests: for any other client, they can be evicted.
-        let used = self.usage.trusted + self.usage.guests * usize::from(connection.is_guest);
-        // One large response can overdraw the budget by any amount, until its stream has ended.
-        // That must not refuse all other clients, so waiters may always cost up to a sixteenth.
-        let is_overdrawn = used > used_max && self.waiting_bytes + cost > self.level(1);
-        if is_hopeless || self.waiting_bytes + cost > waiting_max || is_overdrawn {
-            return Err(handle);
-        }
-        let held = connection.bytes + self.owners[connection.owner].bytes;
-        // A lane is ordered by `rank`. An upload that has begun gets time zero and so goes first,
-        // because it holds memory already. Other charges rank as if they had arrived later, the
-        // more their connection and its owner hold: by half of `OVERDUE` if both hold half of the
-        // budget, for example.
-        let rank = match account.upload_bytes {
-            0 => now + OVERDUE * percent(held / 2, self.total) / 100,
-            _ => Instant::default(),
-        };
-        let place = QueuePlace {
-            lane: self.lane(id, kind),
-            rank: (rank, self.sequence),
-        };
-        self.sequence += 1;
-        self.waiting_bytes += cost;
-        self.accounts[id.0].stalled_since = None;
-        self.accounts[id.0].transfer = None;
-        let waiter = Waiter {
-            handle,
-            account: id,
-            bytes,
-            cost,
-            since: now,
-        };
-        self.queue.insert(place, waiter);
-        Ok(place)
-    }
-
-    /// Removes a charge from the queue. Returns its handle unless it has left the queue already.
-    pub fn cancel(&mut self, now: Instant, place: QueuePlace) -> Option<W> {
-        let waiter = self.dequeue(place)?;
-        if place.lane.kind == ChargeKind::Lasting && now.since(waiter.since) >= OVERDUE {
-            self.accounts[waiter.account.0].refused_at = Some(now);
-        }
-        Some(waiter.handle)
-    }
-
     /// Adds memory that is already allocated.
     pub fn force(&mut self, id: AccountId, bytes: usize) {
         self.change(id, |held| held + bytes);
@@ -495,27 +378,6 @@ impl<H: Clone, W> Admission<H, W> {
             || self.usage.trusted > self.level(13)
             || self.usage.guests > self.level(GUESTS_LEVEL)
             || self.used() > self.total
-    }
-
-    /// Grants the waiting charges that fit, and evicts for those that do not.
-    pub fn poll(&mut self, now: Instant) -> VecDeque<AdmissionOutput<H, W>> {
-        loop {
-            let heads: Vec<_> = self.lane_heads().collect();
-            let Some(granted) = heads.into_iter().find(|&it| self.grant_waiting(now, it)) else {
-                break;
-            };
-            self.lanes_moved_at.insert(granted.lane, now);
-        }
-        if self.is_search_due(now) {
-            // The head of a lane must not block smaller charges for long.
-            let is_overdue = |it: &Waiter<W>| now.since(it.since) >= OVERDUE;
-            let overdue = self.queue.iter().filter(|(_, it)| is_overdue(it));
-            for place in overdue.map(|(&place, _)| place).collect::<Vec<_>>() {
-                self.grant_waiting(now, place);
-            }
-            self.reclaim(now);
-        }
-        core::mem::take(&mut self.outputs)
     }
 
     /// The bytes that all clients hold.
@@ -618,186 +480,6 @@ impl<H: Clone, W> Admission<H, W> {
         assert_eq!(self.waiting_bytes, cost, "the memory of waiting requests");
     }
 
-    fn grant(&mut self, now: Instant, id: AccountId, lane: Lane, bytes: usize) -> bool {
-        let kind = lane.kind;
-        let takes_turn = self.needs_turn(id, kind)
-            && self.upload_bytes > 0
-            && self.upload_bytes + bytes > self.level(4);
-        let lacks_turn = takes_turn && !self.is_turn_due(now, id, lane, bytes);
-        if lacks_turn || self.shortfall(now, self.usage, id, kind, bytes) > 0 {
-            return false;
-        }
-        if kind == ChargeKind::Brief && bytes > eviction::LARGE_BYTES {
-            self.brief_at = now;
-        }
-        // A guest's upload is not counted as one, so that it cannot delay other clients' turns.
-        if kind == ChargeKind::Upload && !self.connection(id).is_guest {
-            self.accounts[id.0].upload_bytes += bytes;
-            self.connection_mut(id).upload_bytes += bytes;
-            self.upload_bytes += bytes;
-            if !lane.is_burst {
-                self.upload_at = now;
-            } else if takes_turn {
-                self.burst_turn_at = now;
-            }
-        }
-        self.force(id, bytes);
-        if kind.is_lasting() {
-            self.set_lasting(id);
-        }
-        let connection = &mut self.connections[self.accounts[id.0].connection];
-        if connection.account == id {
-            connection.since = now;
-        } else if kind.is_lasting() && !connection.is_guest {
-            self.usage.established += connection.bytes * usize::from(!connection.is_established);
-            connection.is_established = true;
-            connection.has_kept_alive |= kind == ChargeKind::Keepalive;
-        }
-        true
-    }
-
-    /// See [`UPLOAD_TURN`].
-    fn is_turn_due(&self, now: Instant, id: AccountId, lane: Lane, bytes: usize) -> bool {
-        let pause = UPLOAD_TURN * percent(bytes, self.small_bytes()) / 100;
-        if !lane.is_burst {
-            return now.since(self.upload_at) >= pause;
-        }
-        // More uploads do not make a full link faster. They would take the memory for the bodies
-        // that the waiting ones are yet to receive.
-        now.since(self.burst_turn_at) >= pause
-            && self.connection(id).upload_bytes < self.small_bytes()
-            && self.upload_bytes + self.waiting_bytes + bytes <= self.level(12)
-    }
-
-    fn lane(&self, id: AccountId, kind: ChargeKind) -> Lane {
-        let connection = self.connection(id);
-        Lane {
-            kind,
-            is_guest: connection.is_guest,
-            is_burst: self.needs_turn(id, kind) && connection.is_bursting(),
-        }
-    }
-
-    fn needs_turn(&self, id: AccountId, kind: ChargeKind) -> bool {
-        let is_new = self.accounts[id.0].upload_bytes == 0;
-        kind == ChargeKind::Upload && is_new && !self.connection(id).is_guest
-    }
-
-    fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
-        let Waiter { account, bytes, .. } = self.queue[&place];
-        let is_granted = self.grant(now, account, place.lane, bytes);
-        if is_granted && let Some(waiter) = self.dequeue(place) {
-            self.granted_at = now;
-            self.outputs
-                .push_back(AdmissionOutput::Granted(waiter.handle));
-        }
-        is_granted
-    }
-
-    /// By how many bytes a charge would exceed its levels at this `usage`. Zero means that it fits.
-    /// The numbers are sixteenths of the budget, from the table at the top of this file.
-    fn shortfall(
-        &self,
-        now: Instant,
-        usage: Usage,
-        id: AccountId,
-        kind: ChargeKind,
-        bytes: usize,
-    ) -> usize {
-        let above = |used: usize, sixteenths| (used + bytes).saturating_sub(self.level(sixteenths));
-        let above_any = above(usage.all(), 12);
-        let connection = self.connection(id);
-        if above_any == 0 && !connection.is_guest {
-            return 0;
-        }
-        let is_modest = self.is_modest(id, bytes);
-        let is_brief =
-            matches!(kind, ChargeKind::Brief | ChargeKind::Upload) && bytes <= self.small_bytes();
-        let is_tiny = bytes <= eviction::LARGE_BYTES;
-        if connection.is_guest {
-            let (level, guests_level) = match (is_modest, is_brief) {
-                (false, _) => (12, GUESTS_LEVEL - 1),
-                (true, false) => (14, GUESTS_LEVEL - 1),
-                (true, true) => (15, GUESTS_LEVEL),
-            };
-            return above(usage.all(), level) + above(usage.guests, guests_level);
-        }
-        // The excess over the level for this kind of charge, as opposed to the level for any.
-        let above_own = if is_brief && is_modest && is_tiny {
-            above(usage.all(), 16)
-        } else if self.accounts[id.0].upload_bytes > 0
-            || kind == ChargeKind::Upload && self.upload_bytes <= usage.freed.upload_bytes
-        {
-            above(usage.all(), 15)
-        } else if is_brief {
-            // Large messages for many slow readers must leave memory for the events that follow
-            // them, but must never all wait. So the level is higher if none was granted recently.
-            let was_granted_recently = now.since(self.brief_at) < UPLOAD_TURN;
-            let is_large_message = kind == ChargeKind::Brief && !is_tiny;
-            let level = match is_large_message {
-                true if !was_granted_recently => 15,
-                true if is_modest => 13,
-                true | false => 14,
-            };
-            above(usage.all(), level)
-        } else {
-            // A stream or a large charge must stay within two levels: `total_level` for all memory,
-            // and `level` for the memory in `held`, which leaves out guests and, for a stream,
-            // other connections that are not established. The table's half levels (12.5 and 13.5)
-            // add `small_bytes`, which is half a sixteenth.
-            let owned = self.owners[connection.owner].bytes;
-            let owner_is_below_half =
-                owned.saturating_sub(usage.freed.owner_bytes) + bytes <= self.level(8);
-            let is_keepalive = kind == ChargeKind::Keepalive;
-            let is_returning = is_keepalive && connection.has_kept_alive;
-            let held = match (kind.is_lasting(), connection.is_established) {
-                (true, true) => usage.established,
-                (true, false) => usage.established + connection.bytes,
-                (false, _) => usage.trusted,
-            };
-            let (level, has_half_more) = match owner_is_below_half || is_keepalive {
-                true => (13, is_returning),
-                false => (12, is_modest),
-            };
-            let half = self.small_bytes() * usize::from(has_half_more);
-            let total_level = if is_keepalive { 15 } else { 14 };
-            above(usage.all(), total_level) + above(held, level).saturating_sub(half)
-        };
-        above_any.min(above_own)
-    }
-
-    fn is_modest(&self, id: AccountId, bytes: usize) -> bool {
-        self.connection(id).bytes + bytes <= self.small_bytes()
-    }
-
-    /// This many sixteenths of the budget, in bytes. Levels above 16 are overdrafts.
-    const fn level(&self, sixteenths: usize) -> usize {
-        self.total / 16 * sixteenths
-    }
-
-    /// The most that a connection may hold and still be modest.
-    const fn small_bytes(&self) -> usize {
-        self.total / 32
-    }
-
-    fn lane_heads(&self) -> impl Iterator<Item = QueuePlace> {
-        core::iter::successors(self.queue.keys().next().copied(), |head| {
-            // The last possible place in this lane. The entry after it is the next lane's head.
-            let end = QueuePlace {
-                lane: head.lane,
-                rank: (Instant(u64::MAX), u64::MAX),
-            };
-            let mut later = self.queue.range((Bound::Excluded(end), Bound::Unbounded));
-            later.next().map(|(&place, _)| place)
-        })
-    }
-
-    fn dequeue(&mut self, place: QueuePlace) -> Option<Waiter<W>> {
-        let waiter = self.queue.remove(&place)?;
-        self.waiting_bytes -= waiter.cost;
-        Some(waiter)
-    }
-
     fn open(&mut self, connection: usize, handle: H) -> AccountId {
         AccountId(self.accounts.insert(Account {
             handle,
@@ -869,10 +551,6 @@ impl ChargeKind {
     }
 }
 
-fn percent(part: usize, whole: usize) -> u32 {
-    u32::try_from(part / (whole / 100).max(1)).map_or(100, |it| it.min(100))
-}
-
 impl Usage {
     const fn all(self) -> usize {
         self.guests + self.trusted
@@ -893,102 +571,5 @@ impl Usage {
             self.established = self.established.saturating_sub(bytes);
         }
         self
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_new_connection_waits_while_another_clients_overdraft_is_evicted() {
-        let (now, total) = (Instant::default(), 16 << 20);
-        let mut admission = Admission::<(), ()>::new(total, Duration::ZERO);
-        let reader = admission.open_connection(now, &"reader".into(), ());
-        let response = admission.open_request(reader, ());
-        admission.force(response, 2 * total);
-        let probe = admission.open_connection(now, &"probe".into(), ());
-        assert!(!admission.take(now, probe, ChargeKind::Lasting, 16 << 10));
-        let place = admission.wait(now, probe, ChargeKind::Lasting, 16 << 10, ());
-        assert!(place.is_ok());
-        admission.close(now, response);
-        let is_granted = |output: &_| matches!(output, AdmissionOutput::Granted(()));
-        assert!(admission.poll(now).iter().any(is_granted));
-    }
-
-    #[test]
-    fn idle_guests_are_drained_until_a_charge_is_overdue() {
-        let start = Instant::default();
-        for (waited, expected) in [(OVERDUE / 2, Measure::Drain), (OVERDUE, Measure::Close)] {
-            let mut admission = Admission::<(), ()>::new(16 << 20, Duration::ZERO);
-            let mut guest = admission.open_connection(start, &"flood".into(), ());
-            while admission.take(start, guest, ChargeKind::Lasting, 24 << 10) {
-                admission.set_multiplexed(guest);
-                guest = admission.open_connection(start, &"flood".into(), ());
-            }
-            let place = admission.wait(start, guest, ChargeKind::Lasting, 24 << 10, ());
-            assert!(place.is_ok());
-            let first = admission.poll(start + waited).pop_front();
-            assert!(matches!(first, Some(AdmissionOutput::Evict(it)) if it.measure == expected));
-        }
-    }
-
-    #[test]
-    fn a_stalled_request_is_evicted_if_the_waiter_fits_only_at_the_level_that_it_then_gets() {
-        const MIB: usize = 1 << 20;
-        // Without the stalled request, the owner has under half of the budget, or no other upload
-        // is in progress.
-        for (kind, others_bytes, stalled_bytes) in [
-            (ChargeKind::Lasting, 8 * MIB, 4 * MIB),
-            (ChargeKind::Upload, 10 * MIB, 2 * MIB),
-        ] {
-            let now = Instant::default();
-            let mut admission = Admission::<&str, ()>::new(16 * MIB, Duration::ZERO);
-            let [other, stalled, waiter] =
-                [("a", "other"), ("b", "stalled"), ("b", "waiter")].map(|(address, name)| {
-                    let connection = admission.open_connection(now, &address.into(), address);
-                    admission.trust(connection, None);
-                    admission.open_request(connection, name)
-                });
-            assert!(admission.take(now, other, ChargeKind::Lasting, others_bytes));
-            assert!(admission.take(now, stalled, kind, stalled_bytes));
-            admission.await_client(now, stalled);
-            assert!(admission.wait(now, waiter, kind, 5 * MIB, ()).is_ok());
-
-            let now = now + OVERDUE;
-            let first = admission.poll(now).pop_front();
-            let is_evicted =
-                matches!(first, Some(AdmissionOutput::Evict(it)) if it.handle == "stalled");
-            assert!(is_evicted, "{kind:?}");
-            admission.close(now, stalled);
-            let next = admission.poll(now).pop_front();
-            assert!(
-                matches!(next, Some(AdmissionOutput::Granted(()))),
-                "{kind:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_guest_is_closed_for_an_overdraft_only_if_that_spares_the_response() {
-        let (now, total) = (Instant::default(), 16 << 20);
-        for (guest_bytes, response_bytes, victim) in [
-            (128 << 10, 24 << 20, "response"),
-            (10 << 20, 12 << 20, "guest"),
-        ] {
-            let mut admission = Admission::<&str, ()>::new(total, Duration::from_secs(1));
-            let guest = admission.open_connection(now, &"guest".into(), "guest");
-            let scrape = admission.open_request(guest, "scrape");
-            admission.force(scrape, guest_bytes);
-            let reader = admission.open_connection(now, &"reader".into(), "reader");
-            admission.trust(reader, None);
-            let response = admission.open_request(reader, "response");
-            admission.force(response, response_bytes);
-            let victims = admission.poll(now).into_iter().map(|output| match output {
-                AdmissionOutput::Evict(eviction) => eviction.handle,
-                AdmissionOutput::Granted(()) | AdmissionOutput::Refused(()) => "no eviction",
-            });
-            assert_eq!(Vec::from_iter(victims), [victim]);
-        }
     }
 }
