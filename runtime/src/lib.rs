@@ -87,6 +87,8 @@ pub use metrics::{CONTENT_TYPE, Metrics, encode as encode_metrics};
 pub use node::backup_log::LogPage;
 pub use node::history::{History, UnknownRevision};
 pub use node::purge::DefragmentError;
+#[doc(hidden)]
+pub use node::rules::{RateWait, ReservedQuota};
 pub use node::v3::{V3Error, V3Response};
 pub use node::watch_stream::{WatchChannel, WatchStream};
 pub use node::{Node, WatchError};

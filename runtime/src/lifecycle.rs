@@ -31,6 +31,7 @@ use crate::error::{Fatal, StartError};
 use crate::identity::cluster_secret;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::recovered_auth::RecoveredAuth;
+use crate::mailbox::rules::Rules;
 use crate::mailbox::space::SpaceState;
 use crate::mailbox::times::SharedTimes;
 use crate::mailbox::unread::Backlogs;
@@ -226,6 +227,7 @@ fn member_main(
         auth_changes: watch::Sender::new(()),
         queries: ArcSwapOption::empty(),
         backup_log_probes: FairSemaphore::new(4, 0),
+        rules: Arc::new(Rules::new()),
         auth: ArcSwap::new(Arc::clone(recovered.opening.store.auth())),
         recovered_auth: ArcSwapOption::from_pointee(recovered_auth),
         membership: ArcSwap::from_pointee(recovered.membership.clone()),

@@ -4,6 +4,7 @@
 
 pub(crate) mod inbox;
 pub(crate) mod recovered_auth;
+pub(crate) mod rules;
 pub(crate) mod space;
 pub(crate) mod times;
 pub(crate) mod unread;
@@ -70,12 +71,17 @@ pub(crate) struct Shared {
     /// Status reports ask for the retained log, whose lock a hung disk holds forever. This keeps
     /// repeated reports from using up the pool of blocking threads.
     pub(crate) backup_log_probes: FairSemaphore,
+    pub(crate) rules: Arc<rules::Rules>,
 }
 
 pub(crate) type Started = oneshot::Sender<Result<(Header, Watcher), WatchEnd>>;
 
 type Inspection = Box<dyn FnOnce(&quorate_core::Replica, quorate_core::Instant) + Send>;
 
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost each input an allocation"
+)]
 pub(crate) enum Mail {
     Propose {
         command: Command,

@@ -7,6 +7,7 @@ mod hash_check;
 pub(crate) mod history;
 mod local_state;
 pub(crate) mod purge;
+pub(crate) mod rules;
 pub(crate) mod v3;
 pub(crate) mod watch_stream;
 

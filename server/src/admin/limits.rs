@@ -13,6 +13,7 @@ use quorate_storage::metrics;
 use serde_json::{Map, Value, json};
 
 use super::history::{key_parameter, parameter, uncached};
+use crate::admission::rules;
 use crate::auth::driver::{proposed, try_catch_up};
 use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
@@ -62,8 +63,7 @@ pub(super) async fn visible(
         None => permissions.is_root() || rule.user() == permit.user(),
     };
     let is_shown = |rule: &Rule| is_wanted(rule) && may_see(rule);
-    let rules = &app.process.rules;
-    rules.report(&app.node, permit.auth(), is_shown).await
+    rules::report(&app.node, permit.auth(), is_shown).await
 }
 
 async fn set(app: &App, head: &Parts, body: &[u8]) -> Result<Vec<RuleUse>, Failure> {
@@ -81,9 +81,9 @@ async fn set(app: &App, head: &Parts, body: &[u8]) -> Result<Vec<RuleUse>, Failu
 }
 
 async fn describe(app: &App, subject: &Subject) -> Vec<RuleUse> {
-    let (auth, rules) = (app.node.auth(), &app.process.rules);
+    let auth = app.node.auth();
     let is_named = |rule: &Rule| rule.subject == *subject;
-    rules.report(&app.node, &auth, is_named).await
+    rules::report(&app.node, &auth, is_named).await
 }
 
 fn parse_subject(head: &Parts) -> Result<Subject, Failure> {

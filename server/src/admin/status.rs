@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::admin::purge::PurgeProgress;
 use crate::admin::{top, unavailable};
+use crate::admission::rules;
 use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
@@ -211,7 +212,7 @@ pub(super) async fn describe(
     let retention = timeout(RETENTION_TIMEOUT, node.backup_log_remaining()).await;
     let (raft, disk) = (&view.status, &diagnostics.disk);
     let auth = node.auth();
-    let limits = app.process.rules.report(node, &auth, |_| true).await;
+    let limits = rules::report(node, &auth, |_| true).await;
     let guest = if serves_v2 {
         GuestRights::of(&auth)
     } else {

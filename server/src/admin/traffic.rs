@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::collect::{self, Query};
 use super::history::uncached;
+use crate::admission::rules;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::usage::{FRAME, Interval, KEPT, Latencies};
@@ -46,7 +47,7 @@ impl Series {
 
 pub(super) async fn sample_delayed_calls(app: &App) {
     let (process, auth) = (&app.process, app.node.auth());
-    let rules = process.rules.report(&app.node, &auth, |_| true).await;
+    let rules = rules::report(&app.node, &auth, |_| true).await;
     process.delayed_calls.send_modify(|samples| {
         samples.retain(|(at, _)| at.elapsed() < KEPT + FRAME);
         samples.push((Instant::now(), rules.iter().map(|it| it.delayed).sum()));

@@ -26,8 +26,8 @@
 //!   the limit's name in `LIMIT_HEADER`.
 //!
 //! Core's [`Admission`](quorate_core::session::Admission) makes the decisions about memory and
-//! connections, without I/O. `Budget` drives it, and `Rules` drives its counterparts for rates and
-//! quotas.
+//! connections, without I/O. `Budget` drives it, and the `Node` drives its counterparts for rates
+//! and quotas.
 
 mod budget;
 mod charge;
@@ -35,7 +35,7 @@ mod outdated;
 mod record;
 mod report;
 mod resident;
-mod rules;
+pub(crate) mod rules;
 mod work;
 mod write_window;
 
@@ -48,5 +48,5 @@ pub(crate) use outdated::{Outdated, Sample};
 pub(crate) use quorate_core::session::ChargeKind;
 pub(crate) use record::{Record, User};
 pub(crate) use report::{Action, LIMIT_HEADER, Limit, RULE_HEADER};
-pub(crate) use rules::{Rules, Stopped};
+pub(crate) use rules::Stopped;
 pub(crate) use work::{Bulky, offload_future};

@@ -23,7 +23,6 @@ use tokio::sync::watch;
 use super::collection::Collections;
 use super::health_inputs::HealthInputs;
 use super::scrape::Scraper;
-use crate::admission::Rules;
 use crate::usage::Activity;
 
 /// The process metrics, and the state that the monitoring endpoints share.
@@ -32,7 +31,6 @@ pub struct ProcessMetrics {
     pub(crate) scraper: Scraper,
     pub(crate) health: HealthInputs,
     pub(crate) activity: Arc<Activity>,
-    pub(crate) rules: Arc<Rules>,
     pub(crate) collections: AssertUnwindSafe<Collections>,
     /// Recent samples of the number of calls that rates have delayed.
     pub(crate) delayed_calls: AssertUnwindSafe<watch::Sender<Vec<(Instant, u64)>>>,
@@ -63,7 +61,6 @@ impl ProcessMetrics {
             scraper: Scraper::default(),
             health: HealthInputs::new(&data_dir),
             activity: Arc::new(Activity::new()),
-            rules: Rules::new(),
             collections: AssertUnwindSafe(Collections::new()),
             delayed_calls: AssertUnwindSafe::default(),
             data_dir,

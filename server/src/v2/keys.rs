@@ -25,7 +25,7 @@ use ring::digest;
 use super::error::{Code, Error};
 use super::params::{self, Params};
 use super::{event_stream, headers, json, listing, watch};
-use crate::admission::{Limit, Record, Stopped};
+use crate::admission::{Limit, Record, Stopped, rules};
 use crate::auth::authorize::{self, Denied};
 use crate::auth::caller::certificate_name;
 use crate::auth::driver::{proposed, run_with};
@@ -251,11 +251,10 @@ async fn propose_under_limits(
     let has_quota = Quotas::apply_to_command(permit.auth().rules(), &command);
     let weight = WriteWeight::of_command(&command);
     let proposal = {
-        let rules = Arc::clone(&app.process.rules);
         let (node, record) = (node.clone(), Record::of(head).cloned());
         async move {
             if has_quota {
-                rules.write_v2(&node, record.as_ref(), command).await
+                rules::write_v2(&node, record.as_ref(), command).await
             } else {
                 Ok(node.propose(command).await)
             }
@@ -290,7 +289,7 @@ async fn pace(
     };
     app.identify(head);
     let demand = Demand::of_path(permit.auth(), user.as_deref(), path, command);
-    app.process.rules.pace(&app.node, record, demand).await
+    rules::pace(&app.node, record, demand).await
 }
 
 async fn read_params(app: &App, head: &Parts, body: impl ByteBody) -> Result<Params, Error> {

@@ -13,7 +13,7 @@ use tonic::Result;
 
 use super::call::{Ack, Call};
 use super::error;
-use crate::admission::{Charge, ChargeKind, Record};
+use crate::admission::{Charge, ChargeKind, Record, rules};
 use crate::auth::caller::certificate_name;
 use crate::auth::driver;
 use crate::usage::{Facts, Name};
@@ -64,17 +64,16 @@ async fn submit_under_limits(
     weight: Option<WriteWeight>,
 ) -> Submitted {
     let auth = Arc::clone(permit.auth());
-    let rules = Arc::clone(&call.app().process.rules);
     let (attempt, admitted) = permit.into_call(request.clone());
     let demand = Demand::of_call(&auth, certificate_name(&call.head).as_deref(), &attempt);
-    rules.pace(&call.node, &call.record, demand).await?;
+    rules::pace(&call.node, &call.record, demand).await?;
     let has_quota = Quotas::apply_to_call(auth.rules(), request);
     let (node, record, owner) = (call.node.clone(), call.record.clone(), call.owner());
     let submission = async move {
         let submit =
             |attempt| node.v3_reserving(|| result_reader(owner, &record), attempt, admitted);
         if has_quota {
-            rules.write_v3(&node, &record, attempt, submit).await
+            rules::write_v3(&node, &record, attempt, submit).await
         } else {
             submit(attempt).await
         }

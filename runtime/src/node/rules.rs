@@ -1,0 +1,166 @@
+//! Drives core's rates and quotas: adds the locks, the clock and the waiting. Only the server
+//! calls this, once it has authorized a request.
+
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+
+use quorate_core::RequestError;
+use quorate_core::session::{Demand, Quotas, Reservation, RuleCounts, WaitId};
+use quorate_core::store::{Rule, Store};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+use super::Node;
+use crate::mailbox::rules::{Pacing, Rules, Verdict};
+use crate::util::lock;
+
+/// While requests wait, a changed rule takes effect within this time.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// How long a write that exceeds its quota waits for this member to catch up. After that, the
+/// member's own, possibly stale state decides.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The part of a quota that is set aside for a write until it is applied, so that concurrent writes
+/// cannot together exceed the quota. Dropping this releases it.
+#[derive(Debug)]
+pub struct ReservedQuota {
+    rules: Arc<Rules>,
+    reservation: Reservation,
+}
+
+/// A place in the queue for a rate. Dropping this leaves the queue.
+#[derive(Debug)]
+pub struct RateWait {
+    rules: Arc<Rules>,
+    id: WaitId,
+    verdict: oneshot::Receiver<Verdict>,
+}
+
+#[doc(hidden)]
+impl Node {
+    /// Queues a request for its rates. Returns `None` if it may start at once. `memory_and_max` is
+    /// the memory that it holds, and the most that all waiting requests may hold.
+    ///
+    /// # Errors
+    /// This rule refuses it at once.
+    pub fn queue_for_rates(
+        &self,
+        demand: &Demand,
+        deadline: Instant,
+        memory_and_max: (usize, usize),
+    ) -> Result<Option<RateWait>, Rule> {
+        let (mut pacing, now) = self.pacing();
+        if pacing.rates.take(now, demand) {
+            return Ok(None);
+        }
+        let rules = Arc::clone(&self.shared.rules);
+        let deadline = rules.time(deadline);
+        let (sender, verdict) = oneshot::channel();
+        let place = (pacing.rates).wait(now, demand.clone(), deadline, memory_and_max, sender);
+        if pacing.has_timer {
+            rules.queued.notify_one();
+        } else {
+            pacing.has_timer = true;
+            tokio::spawn(self.clone().run_rate_timer());
+        }
+        place.map(|id| Some(RateWait { rules, id, verdict }))
+    }
+
+    /// Counts a response against the rates that admitted its request.
+    pub fn charge_response(&self, demand: &Demand, bytes: u64) {
+        let rules = &self.shared.rules;
+        (lock(&rules.pacing).rates).on_response(rules.time(Instant::now()), demand, bytes);
+    }
+
+    /// Reserves quota for `write`, and returns it with any fence that `reserve` has added, or the
+    /// rule that it exceeds. `reserve` runs on the member's thread, so that no write is applied
+    /// between measuring and reserving.
+    ///
+    /// # Errors
+    /// The member is overloaded or stopping.
+    pub async fn reserve_quota<W: Clone + Send + 'static>(
+        &self,
+        write: W,
+        reserve: fn(&mut Quotas, &Store, &mut W) -> Result<Reservation, Rule>,
+    ) -> Result<Result<(W, ReservedQuota), Rule>, RequestError> {
+        let attempt = |mut write: W| {
+            let rules = Arc::clone(&self.shared.rules);
+            self.inspect_store(move |store| {
+                let reservation = reserve(&mut lock(&rules.quotas), store, &mut write)?;
+                Ok::<_, Rule>((write, ReservedQuota { rules, reservation }))
+            })
+        };
+        let first = attempt(write.clone()).await?;
+        // Accept the first attempt only if the write fits whichever branch it takes.
+        if let Some(fitting) = first.ok().filter(|(_, it)| !it.reservation.has_fence()) {
+            return Ok(Ok(fitting));
+        }
+        // The client may just have deleted keys through another member, so catch up and try again.
+        let _ = timeout(CATCH_UP_TIMEOUT, self.catch_up()).await;
+        attempt(write).await
+    }
+
+    /// Counts a write that the quota of `rule` has refused.
+    pub fn count_quota_refusal(&self, rule: &Rule) {
+        self.pacing().0.rates.on_quota_exceeded(rule);
+    }
+
+    /// See [`Rates::counts`](quorate_core::session::Rates::counts).
+    #[must_use]
+    pub fn rule_counts(&self, rule: &Rule) -> (RuleCounts, [f64; 2]) {
+        let (mut pacing, now) = self.pacing();
+        pacing.rates.counts(now, rule)
+    }
+
+    async fn run_rate_timer(self) {
+        while let Some(pause) = self.poll_rates() {
+            let queued = self.shared.rules.queued.notified();
+            let _ = timeout(pause.min(POLL_INTERVAL_MAX), queued).await;
+        }
+    }
+
+    /// Sends the verdicts that are due. Returns the time until the next, if a request still waits.
+    fn poll_rates(&self) -> Option<Duration> {
+        let (mut pacing, now) = self.pacing();
+        for (sender, verdict) in pacing.rates.poll(now) {
+            let _ = sender.send(verdict);
+        }
+        let deadline = pacing.rates.deadline();
+        pacing.has_timer = deadline.is_some();
+        deadline.map(|it| it.since(now))
+    }
+
+    fn pacing(&self) -> (MutexGuard<'_, Pacing>, quorate_core::Instant) {
+        let rules = &self.shared.rules;
+        let (mut pacing, now) = (lock(&rules.pacing), rules.time(Instant::now()));
+        pacing.rates.configure(now, &self.auth());
+        (pacing, now)
+    }
+}
+
+impl RateWait {
+    /// Waits until the request may start, or a rule refuses it.
+    pub async fn verdict(mut self) -> Option<Result<(), Rule>> {
+        (&mut self.verdict).await.ok()
+    }
+}
+
+impl Drop for RateWait {
+    fn drop(&mut self) {
+        lock(&self.rules.pacing).rates.cancel(self.id);
+    }
+}
+
+impl ReservedQuota {
+    /// What core has reserved.
+    pub const fn reservation(&self) -> &Reservation {
+        &self.reservation
+    }
+}
+
+impl Drop for ReservedQuota {
+    fn drop(&mut self) {
+        lock(&self.rules.quotas).release(std::mem::take(&mut self.reservation));
+    }
+}
