@@ -40,7 +40,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let snapshot = node.snapshot().await.map_err(unavailable)?;
     // Catching up may have enabled authentication or revoked a permission.
     let permit = authorizer.admit_any(Need::User).await?;
-    let owner = owner::of_permit(&permit, Record::of(head).and_then(Record::client));
+    let owner = owner::of_permit(&permit, Record::of(head).and_then(|it| it.client()));
     let (reader, wanted) = (permit.clone(), query.clone());
     let count = app.node.offload(owner.clone(), move || {
         let permissions = reader.auth().permissions(reader.user());

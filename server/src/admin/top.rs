@@ -42,7 +42,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let ago = seconds("ago", 0)?.unwrap_or_default();
     let length = seconds("seconds", 1)?.unwrap_or(PERIOD_DEFAULT);
     let permit = app.authorizer(head).admit_any(Need::User).await?;
-    let owner = owner::of_permit(&permit, Record::of(head).and_then(Record::client));
+    let owner = owner::of_permit(&permit, Record::of(head).and_then(|it| it.client()));
     let document = if collect::is_wanted(head)? {
         let turn = timeout(TURN_TIMEOUT, app.process.collections.top.acquire(owner, 1)).await;
         let turn = turn.map_err(|_| Failure::busy("too many clients are asking for the load"))?;

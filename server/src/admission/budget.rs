@@ -19,9 +19,9 @@ use quorate_storage::metrics;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::account::Holder;
 use super::charge::Waiter;
 use super::lock;
-use super::record::{Record, State};
 use super::report::{Action, Limit, Report};
 use super::resident::Resident;
 use crate::usage::Activity;
@@ -40,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How many accounts [`Budget::collect_activity`] lists each time that it takes the lock.
 const SURVEY_BATCH: usize = 256;
 
-pub(crate) type Core = Admission<Weak<State>, Waiter>;
+pub(crate) type Core = Admission<Weak<dyn Holder>, Waiter>;
 
 #[derive(Debug)]
 pub(crate) struct Budget {
@@ -153,8 +153,10 @@ impl Budget {
                     _ => Duration::ZERO,
                 };
                 let memory = open.connection_bytes.unwrap_or(0);
-                if let Some(record) = open.handle.upgrade().map(Record) {
-                    record.facts(|facts| facts.survey(activity, memory, stalled, revision));
+                if let Some(holder) = open.handle.upgrade() {
+                    holder
+                        .account()
+                        .facts(|facts| facts.survey(activity, memory, stalled, revision));
                 }
             }
         });
@@ -292,8 +294,8 @@ impl Budget {
         self.report.record(limit, action, client, owner);
     }
 
-    fn evict(&self, eviction: &Eviction<Weak<State>>) {
-        let Some(victim) = eviction.handle.upgrade().map(Record) else {
+    fn evict(&self, eviction: &Eviction<Weak<dyn Holder>>) {
+        let Some(victim) = eviction.handle.upgrade() else {
             return;
         };
         let limit = match eviction.cause {
@@ -311,7 +313,7 @@ impl Budget {
         } else if limit != Limit::Connections {
             self.metrics.evictions.inc();
         }
-        self.report(limit, action, victim.client(), &eviction.owner);
+        self.report(limit, action, victim.account().client(), &eviction.owner);
         victim.evict(eviction.measure, limit);
     }
 }

@@ -1,4 +1,4 @@
-//! Reserves memory for a [`Record`], and tracks the chunks of its response until they are written.
+//! Reserves memory for an [`Account`], and tracks the chunks of a response until they are written.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex};
@@ -10,6 +10,7 @@ use quorate_runtime::UnreadMeter;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
+use super::account::{Account, Holder};
 use super::lock;
 use super::record::Record;
 use super::report::Limit;
@@ -26,14 +27,14 @@ const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// Bytes that count against a record until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Charge {
-    record: Record,
+    holder: Arc<dyn Holder>,
     bytes: usize,
 }
 
 /// A charge in core's queue. Dropping this refuses it.
 #[derive(Debug)]
 pub(crate) struct Waiter {
-    record: Record,
+    holder: Arc<dyn Holder>,
     bytes: usize,
     sender: oneshot::Sender<Charge>,
 }
@@ -45,7 +46,7 @@ pub(crate) struct Refused;
 
 /// A place in core's queue of charges. Dropping it leaves the queue and records the time waited.
 struct Queued<'a> {
-    record: &'a Record,
+    account: &'a Account,
     place: QueuePlace,
     since: Duration,
 }
@@ -64,13 +65,88 @@ pub(crate) fn attach(bytes: Bytes, owner: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Attached(bytes, owner))
 }
 
-impl Record {
+impl Account {
     /// Waits for `bytes`, and keeps them until the record ends.
     pub(crate) async fn hold(&self, kind: ChargeKind, bytes: usize) -> Result<(), Refused> {
         self.reserve(kind, bytes).await?.bytes = 0;
         Ok(())
     }
 
+    /// Waits for the memory of a buffer that is yet to be allocated.
+    pub(crate) async fn reserve(&self, kind: ChargeKind, bytes: usize) -> Result<Charge, Refused> {
+        self.reserve_quietly(kind, bytes).await.ok_or_else(|| {
+            self.refuse(Limit::Memory);
+            Refused
+        })
+    }
+
+    /// Like [`Self::reserve`], for a caller that can do without the buffer.
+    pub(crate) async fn reserve_quietly(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
+        if let Some(charge) = self.try_reserve(kind, bytes) {
+            return Some(charge);
+        }
+        // Boxed, because every request allocates and copies the future of this function.
+        Box::pin(self.wait(kind, bytes)).await
+    }
+
+    pub(crate) fn try_reserve(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
+        let is_taken = self.update_now(|core, now, id| core.take(now, id, kind, bytes));
+        is_taken.then(|| self.granted(bytes))
+    }
+
+    /// Charges a buffer that already exists. Never waits, and so may overdraw the budget.
+    pub(crate) fn charge(&self, bytes: usize) -> Charge {
+        let mut charge = self.granted(0);
+        charge.resize(bytes);
+        charge
+    }
+
+    /// Waits until the client's deadline or, without one, for as long as core allows.
+    async fn wait(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
+        let (queued, mut verdict) = self.enqueue(kind, bytes)?;
+        loop {
+            if let Ok(verdict) = timeout_at(self.deadline(), &mut verdict).await {
+                return verdict.ok();
+            }
+            if self.client_deadline().is_some()
+                || !self.update_now(|core, now, _| core.may_keep_waiting(now, queued.place))
+            {
+                return None;
+            }
+        }
+    }
+
+    /// `None` if the charge is unlikely to be granted, or if waiting would itself exceed the
+    /// budget. The receiver fails if core revokes the wait.
+    fn enqueue(
+        &self,
+        kind: ChargeKind,
+        bytes: usize,
+    ) -> Option<(Queued<'_>, oneshot::Receiver<Charge>)> {
+        let (holder, (sender, receiver)) = (self.holder(), oneshot::channel());
+        let waiter = Waiter {
+            holder,
+            bytes,
+            sender,
+        };
+        let place = self.update_now(|core, now, id| core.wait(now, id, kind, bytes, waiter));
+        let queued = Queued {
+            account: self,
+            place: place.ok()?,
+            since: self.age(),
+        };
+        self.budget().metrics.waits.inc();
+        Some((queued, receiver))
+    }
+
+    /// Wraps `bytes` that core has already counted, so that dropping the result releases them.
+    fn granted(&self, bytes: usize) -> Charge {
+        let holder = self.holder();
+        Charge { holder, bytes }
+    }
+}
+
+impl Record {
     pub(crate) async fn hold_body(&self, bytes: usize) -> Result<(), Refused> {
         let (kind, memory) = self.update(|core, id| core.body_charge(id, bytes));
         self.hold(kind, memory).await?;
@@ -98,28 +174,6 @@ impl Record {
         self.0.live.covered_bytes.store(bytes, Relaxed);
     }
 
-    /// Waits for the memory of a buffer that is yet to be allocated.
-    pub(crate) async fn reserve(&self, kind: ChargeKind, bytes: usize) -> Result<Charge, Refused> {
-        self.reserve_quietly(kind, bytes).await.ok_or_else(|| {
-            self.refuse(Limit::Memory);
-            Refused
-        })
-    }
-
-    /// Like [`Self::reserve`], for a caller that can do without the buffer.
-    pub(crate) async fn reserve_quietly(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
-        if let Some(charge) = self.try_reserve(kind, bytes) {
-            return Some(charge);
-        }
-        // Boxed, because every request allocates and copies the future of this function.
-        Box::pin(self.wait(kind, bytes)).await
-    }
-
-    pub(crate) fn try_reserve(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
-        let is_taken = self.update_now(|core, now, id| core.take(now, id, kind, bytes));
-        is_taken.then(|| self.granted(bytes))
-    }
-
     /// Waits for the memory of a message that cannot be refused, however long that takes. It must
     /// be below half a MiB, which even the smallest budget grants while it is nearly full.
     pub(crate) async fn wait_for(&self, bytes: usize) -> Charge {
@@ -140,13 +194,6 @@ impl Record {
             }
             Box::pin(sleep(RETRY_INTERVAL)).await;
         }
-    }
-
-    /// Charges a buffer that already exists. Never waits, and so may overdraw the budget.
-    pub(crate) fn charge(&self, bytes: usize) -> Charge {
-        let mut charge = self.granted(0);
-        charge.resize(bytes);
-        charge
     }
 
     /// Returns the callback that charges the events which a watch's client has not read yet.
@@ -174,68 +221,17 @@ impl Record {
         attach(chunk, unsent)
     }
 
-    /// Whether the response must wait for its client. If so, [`Self::poll_ended`] is woken once it
-    /// need not.
+    /// Whether the response must wait for its client. If so, [`Account::poll_ended`] is woken once
+    /// it need not.
     pub(crate) fn is_backlogged(&self) -> bool {
         self.0.live.unsent_bytes.load(SeqCst) > UNSENT_BYTES_MAX
-    }
-
-    /// Reports a connection's stray input to core, which may ask to measure the process at once.
-    pub(crate) fn set_stray_input(&self, bytes: usize) {
-        if self.update(|core, id| core.set_stray_input(id, bytes)) {
-            self.budget().measure();
-        }
-    }
-
-    /// Waits until the client's deadline or, without one, for as long as core allows.
-    async fn wait(&self, kind: ChargeKind, bytes: usize) -> Option<Charge> {
-        let (queued, mut verdict) = self.enqueue(kind, bytes)?;
-        loop {
-            if let Ok(verdict) = timeout_at(self.deadline(), &mut verdict).await {
-                return verdict.ok();
-            }
-            if self.client_deadline().is_some()
-                || !self.update_now(|core, now, _| core.may_keep_waiting(now, queued.place))
-            {
-                return None;
-            }
-        }
-    }
-
-    /// `None` if the charge is unlikely to be granted, or if waiting would itself exceed the
-    /// budget. The receiver fails if core revokes the wait.
-    fn enqueue(
-        &self,
-        kind: ChargeKind,
-        bytes: usize,
-    ) -> Option<(Queued<'_>, oneshot::Receiver<Charge>)> {
-        let (record, (sender, receiver)) = (self.clone(), oneshot::channel());
-        let waiter = Waiter {
-            record,
-            bytes,
-            sender,
-        };
-        let place = self.update_now(|core, now, id| core.wait(now, id, kind, bytes, waiter));
-        let queued = Queued {
-            record: self,
-            place: place.ok()?,
-            since: self.age(),
-        };
-        self.budget().metrics.waits.inc();
-        Some((queued, receiver))
-    }
-
-    /// Wraps `bytes` that core has already counted, so that dropping the result releases them.
-    fn granted(&self, bytes: usize) -> Charge {
-        let record = self.clone();
-        Charge { record, bytes }
     }
 }
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        (self.record).update_now(|core, now, _| core.cancel(now, self.place));
-        self.record.on_wait(self.since);
+        (self.account).update_now(|core, now, _| core.cancel(now, self.place));
+        self.account.on_wait(self.since);
     }
 }
 
@@ -266,7 +262,7 @@ impl<T> AsRef<[u8]> for Attached<T> {
 impl Waiter {
     /// If the request has gone meanwhile, its charge is dropped and so released.
     pub(super) fn grant(self) {
-        let _ = self.sender.send(self.record.granted(self.bytes));
+        let _ = self.sender.send(self.holder.account().granted(self.bytes));
     }
 }
 
@@ -278,7 +274,7 @@ impl Charge {
     /// Sets the size, and waits for any growth.
     pub(crate) async fn set(&mut self, kind: ChargeKind, bytes: usize) -> Result<(), Refused> {
         if bytes > self.bytes {
-            self.record.hold(kind, bytes - self.bytes).await?;
+            self.holder.account().hold(kind, bytes - self.bytes).await?;
             self.bytes = bytes;
         }
         self.resize(bytes);
@@ -289,9 +285,13 @@ impl Charge {
     pub(crate) fn resize(&mut self, bytes: usize) {
         let old = std::mem::replace(&mut self.bytes, bytes);
         if bytes > old {
-            self.record.update(|core, id| core.force(id, bytes - old));
+            self.holder
+                .account()
+                .update(|core, id| core.force(id, bytes - old));
         } else if bytes < old {
-            self.record.update(|core, id| core.release(id, old - bytes));
+            self.holder
+                .account()
+                .update(|core, id| core.release(id, old - bytes));
         }
     }
 
@@ -302,7 +302,7 @@ impl Charge {
             return self.resize(bytes);
         };
         self.bytes = bytes;
-        (self.record).update_now(|core, now, id| core.force_input(now, id, more));
+        (self.holder.account()).update_now(|core, now, id| core.force_input(now, id, more));
     }
 }
 

@@ -29,8 +29,10 @@
 //! connections, without I/O. `Budget` drives it, and the `Node` drives its counterparts for rates
 //! and quotas.
 
+mod account;
 mod budget;
 mod charge;
+mod connection;
 mod outdated;
 mod record;
 mod report;
@@ -44,6 +46,7 @@ pub use crate::compat::authorization::*;
 pub(crate) use crate::sync::lock;
 pub(crate) use budget::{Budget, address_key};
 pub(crate) use charge::{Charge, Refused, attach};
+pub(crate) use connection::ConnectionRecord;
 pub(crate) use outdated::{Outdated, Sample};
 pub(crate) use quorate_core::session::ChargeKind;
 pub(crate) use record::{Record, User};

@@ -61,13 +61,14 @@ pub(crate) async fn pace(node: &Node, record: &Record, demand: Demand) -> Result
         let since = record.age();
         // Otherwise it would hold up the calls of its connection that no rule limits.
         record.set_lasting();
+        let input_end = record.connection().input_end();
         let given_up = GivenUp(record, since);
         let verdict = tokio::select! {
             Some(verdict) = wait.verdict() => verdict,
             () = stopping(node) => return Err(Stopped::Request(RequestError::Stopping)),
             // The client has closed its side of the connection, so it has most likely given up.
             // Its request must not use up the rate that later requests wait for.
-            () = record.input_end().wait() => return Err(Stopped::Request(RequestError::Busy)),
+            () = input_end.wait() => return Err(Stopped::Request(RequestError::Busy)),
         };
         std::mem::forget(given_up);
         record.on_wait(since);
@@ -187,7 +188,7 @@ impl Drop for GivenUp<'_> {
     fn drop(&mut self) {
         let Self(record, since) = *self;
         // No other limit may claim the request.
-        let _ = record.0.live.limit.set(Limit::Rate);
+        record.blame(Limit::Rate);
         if record.age().saturating_sub(since) >= GIVEN_UP_MIN {
             record.report(Limit::Rate, Action::Refused);
         }

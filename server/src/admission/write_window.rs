@@ -87,7 +87,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_waits_behind_an_abandoned_one_until_its_deadline_or_the_loss_of_the_leader() {
         let (connection, start) = (Connection::default(), Instant::now());
-        let [patient, hurried] = [(); 2].map(|()| connection.record().for_request(0, None));
+        let [patient, hurried] = [(); 2].map(|()| Record::new(connection.record(), 0, None));
         hurried.set_timeout(Duration::from_secs(20));
         let write = |record, permits, has_leader, seconds| {
             let work = async move {

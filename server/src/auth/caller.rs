@@ -54,7 +54,7 @@ impl Caller {
     /// The token's expiry is checked here, in [`Self::finish`] and in [`Self::renew`]. Permission
     /// checks disregard it, so that an open watch outlives its token.
     pub(crate) fn new(head: &Parts, node: &Node, passwords: &Passwords) -> Self {
-        let address = Record::of(head).map(Record::address);
+        let address = Record::of(head).map(|it| it.address());
         Self::with_token(head, token_header(head), address, node, passwords)
     }
 

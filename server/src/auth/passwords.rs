@@ -181,7 +181,7 @@ impl Passwords {
         password: &[u8],
         hash: Option<&str>,
     ) -> Result<bool, PasswordError> {
-        let address = record.map(Record::address);
+        let address = record.map(|it| it.address());
         let checked = self.is_right_from(address, name, password, hash).await;
         if let (Some(record), Err(_)) = (record, checked) {
             record.refuse(Limit::Passwords);

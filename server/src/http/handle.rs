@@ -1,4 +1,4 @@
-//! A handle to a client connection: its [`Record`], and what its socket and requests share.
+//! A handle to a client connection: its record, and what its socket and requests share.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::task::Poll;
 
 use super::quirks::windows::Windows;
-use crate::admission::{Budget, Charge, ChargeKind, Record};
+use crate::admission::{Budget, Charge, ChargeKind, ConnectionRecord};
 
 /// The memory of a connection that still waits to be admitted: its task and its socket.
 const WAITING_BYTES: usize = 2 << 10;
@@ -19,7 +19,7 @@ pub struct Connection(pub(super) Arc<State>);
 
 #[derive(Debug)]
 pub(super) struct State {
-    record: Record,
+    record: ConnectionRecord,
     pub(super) stays_open: AtomicBool,
     /// Set whenever the client sends anything, or takes output that was blocked.
     pub(super) has_activity: AtomicBool,
@@ -38,7 +38,7 @@ impl Connection {
     pub(super) fn new(budget: &Arc<Budget>, client: Option<SocketAddr>) -> Self {
         let client = client.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));
         Self(Arc::new(State {
-            record: Record::for_connection(budget, client),
+            record: ConnectionRecord::new(budget, client),
             stays_open: AtomicBool::new(false),
             has_activity: AtomicBool::new(false),
             is_write_blocked: AtomicBool::new(false),
@@ -71,7 +71,7 @@ impl Connection {
         record.update_now(|core, now, id| core.finish(now, id));
     }
 
-    pub(crate) fn record(&self) -> &Record {
+    pub(crate) fn record(&self) -> &ConnectionRecord {
         &self.0.record
     }
 
@@ -79,7 +79,7 @@ impl Connection {
         self.0.stays_open.store(true, Relaxed);
     }
 
-    /// Waits for [`Record::drain_connection`], which wakes the task that is in [`Self::run`].
+    /// Waits for [`ConnectionRecord::drain`], which wakes the task that is in [`Self::run`].
     pub(super) async fn draining(&self) {
         let is_draining = || self.record().is_draining();
         poll_fn(|_| {

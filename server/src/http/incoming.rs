@@ -73,7 +73,7 @@ impl Incoming {
             head_bytes += 128 + name.as_str().len() + value.len();
             is_grpc |= *name == CONTENT_TYPE && value.as_bytes().starts_with(b"application/grpc");
         }
-        let record = connection.record().for_request(head_bytes, length);
+        let record = Record::new(connection.record(), head_bytes, length);
         request.map(|body| Self {
             source: source(body, &record),
             record: Some(record),

@@ -73,7 +73,7 @@ impl Outgoing {
         let is_covered = piece.len() <= COVERED_BYTES_MAX && !self.has_sent;
         self.has_sent = true;
         // HTTP/1 has only one response at a time, so a small one can hold up no other.
-        if is_covered && !self.record.is_multiplexed() {
+        if is_covered && !self.record.connection().is_multiplexed() {
             return piece;
         }
         self.is_held = true;
@@ -100,7 +100,8 @@ impl http_body::Body for Outgoing {
             }
         };
         if let Some(chunk) = frame.data_mut() {
-            let is_split = chunk.len() > CHUNK_BYTES_MAX && self.record.is_multiplexed();
+            let is_split =
+                chunk.len() > CHUNK_BYTES_MAX && self.record.connection().is_multiplexed();
             self.rest = std::mem::take(chunk);
             *chunk = self.next_piece(is_split);
         } else if let Some(trailers) = frame.trailers_mut() {

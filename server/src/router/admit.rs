@@ -21,7 +21,7 @@ pub(super) async fn for_member(app: &App, head: &Parts) -> Option<Reply> {
     // A probe needs no login, so it does not end the connection's guest status.
     let owner = || owner::of_request(&app.node, &app.passwords, head).filter(|_| !is_probe(head));
     let record = Record::of(head)?;
-    record.trust(owner);
+    record.connection().trust(owner);
     let admitted = record.admit(kind(head)).await;
     admitted.is_err().then(|| refusal(&app.gatekeeper, head))
 }
@@ -29,7 +29,9 @@ pub(super) async fn for_member(app: &App, head: &Parts) -> Option<Reply> {
 /// Like [`for_member`]. A proxy leaves authentication to the members.
 pub(super) async fn for_proxy(policy: &AccessPolicy, head: &Parts) -> Option<Reply> {
     let (record, kind) = (Record::of(head)?, kind(head));
-    record.trust(|| (!is_probe(head)).then_some(Owner::Client(None)));
+    record
+        .connection()
+        .trust(|| (!is_probe(head)).then_some(Owner::Client(None)));
     let is_admitted =
         record.admit(kind).await.is_ok() && record.hold(kind, UPSTREAM_BYTES).await.is_ok();
     (!is_admitted).then(|| refusal(policy, head))

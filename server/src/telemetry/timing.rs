@@ -184,7 +184,7 @@ impl SlowRequests {
                 head,
                 status,
                 *times,
-                Record::of(head).and_then(Record::client),
+                Record::of(head).and_then(|it| it.client()),
             );
             self.log(&candidate, &Facts::default(), Duration::ZERO);
         }

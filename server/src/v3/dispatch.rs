@@ -25,7 +25,7 @@ use super::report::Reporter;
 use super::request_summary::count_operations;
 use super::wire::{grpc, json, requests, response};
 use super::{error, tasks};
-use crate::admission::{ChargeKind, offload_future};
+use crate::admission::{ChargeKind, Record, offload_future};
 use crate::auth::caller::Caller;
 use crate::auth::owner;
 use crate::config::Options;
@@ -136,7 +136,10 @@ async fn serve(
     format: Option<Format>,
 ) -> Reply {
     let (node, passwords, method) = (&api.app.node, &api.app.passwords, &METHODS[index]);
-    let record = body.record.as_ref().unwrap_or(connection.record()).clone();
+    let record = body
+        .record
+        .clone()
+        .unwrap_or_else(|| Record::new(connection.record(), 0, None));
     let metadata = Metadata::of(&head.headers);
     let negotiate = || grpc::Encoding::of(metadata.encoding).map(Format::Grpc);
     let format = match format.map_or_else(negotiate, Ok) {
@@ -151,7 +154,9 @@ async fn serve(
     let address = record.client().map(|client| client.ip());
     let mut caller = Caller::with_token(&head, metadata.token_text(), address, node, passwords);
     let trust = |caller: &Caller| {
-        record.trust(|| owner::of_caller(node, caller, None).filter(|_| !method.has(GUEST)))
+        record
+            .connection()
+            .trust(|| owner::of_caller(node, caller, None).filter(|_| !method.has(GUEST)))
     };
     trust(&caller);
     let admitted = record.admit(method.charge_kind()).await;

@@ -51,7 +51,7 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
     }
     // Send GOAWAY. The connection's other streams continue, but its client may pick another address
     // for new calls.
-    call.record.drain_connection();
+    call.record.connection().drain();
     // A write that timed out may still take effect, so it must not be reported as safe to retry.
     if has_timed_out {
         return status;

@@ -113,7 +113,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
             biased;
             served = server.serve() => return served,
             () = connection.draining() => {}
-            () = filtered(unused) => record.drain_connection(),
+            () = filtered(unused) => record.drain(),
         }
         server.h2.graceful_shutdown();
         if let Some(announcer) = server.announcer.take() {

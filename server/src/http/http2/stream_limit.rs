@@ -12,7 +12,7 @@ use std::time::Duration;
 use quorate_core::session::StreamLimit;
 use tokio::time::{Sleep, sleep};
 
-use crate::admission::Record;
+use crate::admission::ConnectionRecord;
 use crate::http::quirks::pacing::PacedStream;
 
 /// How long such a client has to use a higher limit after acknowledging it.
@@ -27,7 +27,7 @@ pub(super) struct Announcer {
 
 impl Announcer {
     /// Sets the first limit of a connection that has not written anything yet.
-    pub(super) fn new<S>(record: &Record, socket: &PacedStream<S>, most: u32) -> Self {
+    pub(super) fn new<S>(record: &ConnectionRecord, socket: &PacedStream<S>, most: u32) -> Self {
         let limit = record.update(|core, id| StreamLimit::new(core, id, most as usize));
         socket.limit_streams(limit.announced());
         Self {
@@ -41,7 +41,7 @@ impl Announcer {
     pub(super) fn poll<S>(
         &mut self,
         context: &mut Context<'_>,
-        record: &Record,
+        record: &ConnectionRecord,
         socket: &PacedStream<S>,
     ) {
         let requests = record.open_requests();
@@ -60,13 +60,13 @@ impl Announcer {
             let stuck = earlier.unwrap_or_else(|| (requests, Box::pin(sleep(STUCK_TIMEOUT))));
             let (_, timer) = self.stuck.insert(stuck);
             if timer.as_mut().poll(context).is_ready() {
-                record.drain_connection();
+                record.drain();
             }
         }
     }
 
     /// See [`StreamLimit::retire`].
-    pub(super) fn retire(self, record: &Record) {
+    pub(super) fn retire(self, record: &ConnectionRecord) {
         record.update(|core, _| self.limit.retire(core));
     }
 }
