@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 
-use quorate_core::session::Measure;
+use quorate_core::session::{Direction, Measure, RATE_MIN};
 use quorate_runtime::Owner;
 use tokio::sync::SetOnce;
 
@@ -25,6 +25,8 @@ struct State {
     is_multiplexed: AtomicBool,
     is_draining: AtomicBool,
     requests: AtomicUsize,
+    /// By [`Direction`], the moved bytes that core has yet to learn of.
+    unreported_bytes: [AtomicUsize; 2],
     input_end: SetOnce<()>,
 }
 
@@ -38,6 +40,7 @@ impl ConnectionRecord {
             is_multiplexed: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
+            unreported_bytes: Default::default(),
             input_end: SetOnce::new(),
         }))
     }
@@ -95,6 +98,15 @@ impl ConnectionRecord {
     pub(crate) fn set_stray_input(&self, bytes: usize) {
         if self.update(|core, id| core.set_stray_input(id, bytes)) {
             self.budget().measure();
+        }
+    }
+
+    /// Records that a multiplexed connection has moved `bytes`.
+    pub(crate) fn on_flow(&self, direction: Direction, bytes: usize) {
+        let unreported = &self.0.unreported_bytes[direction as usize];
+        if (unreported.fetch_add(bytes, Relaxed) + bytes) as u64 >= RATE_MIN {
+            let bytes = unreported.swap(0, Relaxed) as u64;
+            self.update_now(|core, now, id| core.record_flow(now, id, direction, bytes));
         }
     }
 

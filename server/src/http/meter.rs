@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use quorate_core::session::{Direction, RATE_MIN};
+use quorate_core::session::Direction;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
@@ -39,8 +39,6 @@ pub(super) struct MeteredStream<S> {
     /// The most input that was ever buffered at once, because buffers do not shrink.
     peak_bytes: usize,
     blank_reads: usize,
-    /// By [`Direction`], the moved bytes that core has yet to learn of.
-    unreported_bytes: [u64; 2],
     pause: Option<Pin<Box<Sleep>>>,
 }
 
@@ -61,7 +59,6 @@ impl<S> MeteredStream<S> {
             charge: connection.record().charge(0),
             peak_bytes: 0,
             blank_reads: 0,
-            unreported_bytes: [0; 2],
             pause: None,
         }
     }
@@ -101,15 +98,6 @@ impl<S> MeteredStream<S> {
         Ok(())
     }
 
-    fn on_http2_flow(&mut self, direction: Direction, bytes: usize) {
-        let unreported = &mut self.unreported_bytes[direction as usize];
-        *unreported += bytes as u64;
-        if *unreported >= RATE_MIN {
-            let (bytes, record) = (std::mem::take(unreported), self.connection.record());
-            record.update_now(|core, now, id| core.record_flow(now, id, direction, bytes));
-        }
-    }
-
     fn set_write_blocked(&mut self, is_blocked: bool) {
         if self.connection.0.is_write_blocked.swap(is_blocked, Relaxed) != is_blocked {
             self.on_buffered(0);
@@ -122,7 +110,7 @@ impl<S> MeteredStream<S> {
         if let Poll::Ready(Ok(bytes)) = polled
             && self.connection.record().is_multiplexed()
         {
-            self.on_http2_flow(Direction::Output, bytes);
+            self.connection.record().on_flow(Direction::Output, bytes);
         }
         let state = &self.connection.0;
         if polled.is_pending() {
@@ -155,7 +143,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
         if input.is_empty() && buffer.remaining() > 0 {
             let _ = record.input_end().set(());
         } else if record.is_multiplexed() {
-            this.on_http2_flow(Direction::Input, input.len());
+            record.on_flow(Direction::Input, input.len());
         } else {
             this.on_http1_input(input)?;
         }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use h3::error::Code;
 use quinn::{Dir, RecvStream};
 use quorate_client::quic::varint;
+use quorate_core::session::Direction;
 
 use super::windows::Windows;
 use crate::admission::Charge;
@@ -140,6 +141,8 @@ impl Source for QuicSource {
             return Ok(None);
         };
         self.windows.record_traffic(chunk.bytes.len());
+        let record = self.windows.connection.record();
+        record.on_flow(Direction::Input, chunk.bytes.len());
         Ok(Some(chunk.bytes))
     }
 

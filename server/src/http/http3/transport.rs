@@ -17,6 +17,7 @@ use h3::error::Code;
 use h3::quic::{self, ConnectionErrorIncoming, StreamErrorIncoming, StreamId, WriteBuf};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use quorate_client::quic::varint;
+use quorate_core::session::Direction;
 
 use super::frames::{FrameReader, QuicSource};
 use super::windows::Windows;
@@ -180,7 +181,10 @@ impl quic::SendStream<Bytes> for Stream {
         };
         while let Some(data) = self.unsent.as_mut().filter(|data| data.has_remaining()) {
             let written = ready!(Pin::new(&mut *output).poll_write(context, data.chunk()));
-            data.advance(written.map_err(failure)?);
+            let written = written.map_err(failure)?;
+            data.advance(written);
+            let record = self.windows.connection.record();
+            record.on_flow(Direction::Output, written);
         }
         self.unsent = None;
         // The server splits each request that it handles, so only h3 writes to an unsplit one.
