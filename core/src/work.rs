@@ -27,6 +27,9 @@ pub(crate) fn of_parents(key: &[u8]) -> u64 {
     (count_slashes(key) as u64).saturating_sub(8) * ROW / 2
 }
 
+/// In production, the most that one write, or a member's costly writes in flight, may cost.
+pub(crate) const WRITE_COST_MAX: u64 = 1 << 20;
+
 /// Counts in `u8`, which compiles to vector instructions.
 pub(crate) fn count_slashes(key: &[u8]) -> usize {
     let add = |count: u8, &byte: &u8| count.wrapping_add(u8::from(byte == b'/'));

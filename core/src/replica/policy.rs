@@ -103,7 +103,7 @@ impl Policy {
             reserve_first_indexes: true,
             steps_aside: true,
             scales_checkpoints: true,
-            write_cost_max: Some(1 << 20),
+            write_cost_max: Some(work::WRITE_COST_MAX),
             full_disk_allowance: usize::try_from(reserve_bytes / RESERVE_DIVISOR)
                 .unwrap_or(usize::MAX),
             checkpoint_backlog_max: Some(backlog.max(CHECKPOINT_BACKLOG_BYTES)),

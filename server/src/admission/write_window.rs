@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_core::RequestError;
 use quorate_core::session::WriteWeight;
+use quorate_core::store::v3::Request;
 use quorate_runtime::{FairPermit, Node, Owner};
 use tokio::time::{Instant, timeout_at};
 
@@ -17,27 +18,69 @@ const SMALL_BYTES_MAX: usize = 16 << 10;
 /// A write waits no longer than this without a leader, so that its client tries another member.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The permits of a write that has waited for them.
+pub(crate) struct WriteTurn(FairPermit);
+
 impl Record {
     /// The permits for a small write, while the window has plenty.
     pub(crate) fn try_start_write(&self, node: &Node, weight: WriteWeight) -> Option<FairPermit> {
-        if weight.changes > 1 || weight.bytes > SMALL_BYTES_MAX {
+        if weight.changes > 1 || weight.bytes > SMALL_BYTES_MAX || weight.cost.is_none() {
             return None;
         }
         let window = &self.budget().write_window;
         window.take_uncontended(permits(node, weight))
     }
 
-    /// Runs `write` once it has its permits. It keeps them even if the caller gives up, because it
-    /// stays in the log.
-    pub(crate) async fn write_in_turn<T: Send + 'static>(
+    /// Waits for the permits of a write whose cost is known.
+    pub(crate) async fn write_turn(
         &self,
         node: &Node,
         owner: Owner,
         weight: WriteWeight,
+    ) -> Result<WriteTurn, RequestError> {
+        let has_leader = || node.leader_changes().borrow().is_some();
+        wait(self, owner, permits(node, weight), has_leader).await
+    }
+
+    /// Like [`Self::write_turn`], and measures the cost if that depends on the stored keys.
+    pub(crate) async fn v3_write_turn(
+        &self,
+        node: &Node,
+        owner: Owner,
+        weight: WriteWeight,
+        request: &Request,
+    ) -> Result<WriteTurn, RequestError> {
+        if weight.cost.is_some() {
+            return self.write_turn(node, owner, weight).await;
+        }
+        let measure = || {
+            let request = request.clone();
+            node.inspect_store(move |store| weight.measured(store, &request))
+        };
+        let mut before = measure().await?;
+        // The cost has a limit, and each repetition follows its growth by a quarter.
+        loop {
+            let turn = self.write_turn(node, owner.clone(), before).await?;
+            let after = measure().await?;
+            if before.covers(after) {
+                return Ok(turn);
+            }
+            before = after;
+        }
+    }
+}
+
+impl WriteTurn {
+    /// Runs `write`, which keeps the permits even if the caller gives up: it stays in the log.
+    pub(crate) async fn run<T: Send + 'static>(
+        self,
         write: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, RequestError> {
-        let has_leader = || node.leader_changes().borrow().is_some();
-        run(self, owner, permits(node, weight), has_leader, write).await
+        let task = tokio::spawn(async move {
+            let _permit = self.0;
+            write.await
+        });
+        task.await.or(Err(RequestError::Dropped))
     }
 }
 
@@ -45,13 +88,12 @@ fn permits(node: &Node, weight: WriteWeight) -> usize {
     weight.permits(node.membership().members().len())
 }
 
-async fn run<T: Send + 'static>(
+async fn wait(
     record: &Record,
     owner: Owner,
     permits: usize,
     has_leader: impl Fn() -> bool,
-    write: impl Future<Output = T> + Send + 'static,
-) -> Result<T, RequestError> {
+) -> Result<WriteTurn, RequestError> {
     let mut turn = pin!(record.budget().write_window.acquire(owner, permits));
     let (since, deadline) = (record.age(), record.client_deadline());
     // The wait needs no limit of its own, because every write ahead has the request timeout.
@@ -70,11 +112,7 @@ async fn run<T: Send + 'static>(
         }
     };
     record.on_wait(since);
-    let task = tokio::spawn(async move {
-        let _permit = permit;
-        write.await
-    });
-    task.await.or(Err(RequestError::Dropped))
+    Ok(WriteTurn(permit))
 }
 
 #[cfg(test)]
@@ -94,13 +132,8 @@ mod tests {
                 sleep(Duration::from_secs(seconds)).await;
                 start.elapsed().as_secs()
             };
-            run(
-                record,
-                Owner::Client(None),
-                permits,
-                move || has_leader,
-                work,
-            )
+            let turn = wait(record, Owner::Client(None), permits, move || has_leader);
+            async move { turn.await?.run(work).await }
         };
         let abandoned = write(&patient, WriteWeight::SHARED_PERMITS, true, 60);
         assert!(timeout(Duration::from_secs(1), abandoned).await.is_err());

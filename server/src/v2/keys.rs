@@ -1,6 +1,5 @@
 //! `/v2/keys`: reads and writes.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,7 +69,7 @@ where
         Ok(reply) => reply,
         Err(error) => {
             let is_read = matches!(head.method, Method::GET | Method::HEAD);
-            if Record::of(head).and_then(Record::limit) == Some(Limit::Quota) {
+            if Record::of(head).and_then(|it| it.limit()) == Some(Limit::Quota) {
                 // 403, because after a 5xx clients try every member and then report an outage.
                 let mut reply = refusal(&error);
                 *reply.status_mut() = StatusCode::FORBIDDEN;
@@ -264,7 +263,9 @@ async fn propose_under_limits(
         return Ok(proposal.await?);
     };
     let owner = Owner::Client(record.client());
-    match record.write_in_turn(node, owner, weight, proposal).await {
+    let turn = record.write_turn(node, owner, weight);
+    let in_turn = async { turn.await?.run(proposal).await };
+    match in_turn.await {
         Ok(proposed) => Ok(proposed?),
         Err(error) => Ok(Err(error)),
     }

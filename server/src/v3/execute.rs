@@ -81,7 +81,7 @@ async fn submit_under_limits(
     let Some(weight) = weight else {
         return submission.await;
     };
-    // A write under a quota needs the task of `write_in_turn`, so that it keeps its reserved part
+    // A write under a quota needs the task of its turn, so that it keeps its reserved part
     // even if the client leaves: the write may be in the log by then.
     if !has_quota && let Some(_turn) = call.record.try_start_write(&call.node, weight) {
         return submission.await;
@@ -91,9 +91,10 @@ async fn submit_under_limits(
         1 => Owner::Client(call.record.client()),
         _ => call.owner(),
     };
-    call.record
-        .write_in_turn(&call.node, owner, weight, submission)
-        .await?
+    let turn = call
+        .record
+        .v3_write_turn(&call.node, owner, weight, request);
+    turn.await?.run(submission).await?
 }
 
 /// Prepares to build a large result. Returns the owner whose turn that takes, and a function that

@@ -3,6 +3,7 @@
 
 use super::{Call, Op, Request};
 use crate::store::Store;
+use crate::store::key::Keys;
 use crate::work;
 
 /// The least cost of a range comparison. Writes in flight may fill the range before it applies.
@@ -35,10 +36,17 @@ impl Store {
     /// the work that is proportional to the request's size, and stops counting beyond `limit`.
     /// Deleting keys is free, because each had to be written first.
     pub(crate) fn write_cost(&self, request: &Request, limit: u64) -> u64 {
-        let Request::Kv(root) = request else {
+        request.write_cost(|| Some(self.keyspace.all()), limit)
+    }
+}
+
+impl Request {
+    /// See [`Store::write_cost`]. `keys` is called only if the cost depends on them, and `None`
+    /// stands for an empty store.
+    fn write_cost<'a>(&self, mut keys: impl FnMut() -> Option<&'a Keys>, limit: u64) -> u64 {
+        let Self::Kv(root) = self else {
             return 0;
         };
-        let keys = self.keyspace.all();
         // The cost of the tree nodes that the next write must copy because an earlier range shares
         // them.
         let mut next_write_cost = 0;
@@ -54,8 +62,10 @@ impl Store {
             match op {
                 Op::Txn(txn) => {
                     let ranges = txn.compare.iter().filter(|it| !it.keys.end.is_empty());
-                    let counts = ranges.map(|it| keys.count(&it.keys) as u64 * work::VISIT);
-                    cost += counts.map(|it| it.max(COMPARISON_MIN)).sum::<u64>();
+                    for range in ranges {
+                        let count = keys().map_or(0, |keys| keys.count(&range.keys));
+                        cost += (count as u64 * work::VISIT).max(COMPARISON_MIN);
+                    }
                 }
                 // Any range may need a snapshot, because the transaction's own puts can make it too
                 // large to read at once.
@@ -68,12 +78,23 @@ impl Store {
                 }
                 // The kept value is hashed again, though it is not part of the request's size.
                 Op::Put(put) if put.ignore_value => {
-                    let kept = keys.get(&put.key).map_or(0, |key| key.value.len());
-                    cost += work::of_bytes(4 * kept);
+                    let kept = keys().and_then(|keys| keys.get(&put.key));
+                    cost += work::of_bytes(4 * kept.map_or(0, |key| key.value.len()));
                 }
                 Op::Range(_) | Op::Put(_) | Op::Delete(_) => {}
             }
         });
         cost
+    }
+
+    /// The [cost](Store::write_cost) of a write, unless it depends on the stored keys.
+    pub(crate) fn fixed_write_cost(&self) -> Option<u64> {
+        let mut is_fixed = true;
+        let keys = || {
+            is_fixed = false;
+            None
+        };
+        let cost = self.write_cost(keys, u64::MAX);
+        is_fixed.then_some(cost)
     }
 }
