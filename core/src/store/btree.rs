@@ -9,6 +9,7 @@
 //! number of entries or children. The parameter `displaced` is the counter behind
 //! `BTree::displaced_bytes`.
 
+mod builder;
 mod hints;
 
 use alloc::collections::VecDeque;
@@ -18,6 +19,7 @@ use core::borrow::Borrow;
 use core::ops::Range;
 use core::{fmt, mem};
 
+pub(super) use builder::Builder;
 use hints::Hints;
 pub(super) use hints::SortKey;
 
@@ -82,7 +84,10 @@ impl<K: SortKey, V> Default for BTree<K, V> {
 
 impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
     pub(super) fn from_sorted(entries: Vec<(K, V)>) -> Self {
-        let mut level = Self::pack(entries, Node::leaf);
+        Self::from_leaves(Self::pack(entries, Node::leaf))
+    }
+
+    fn from_leaves(mut level: Vec<Child<K, V>>) -> Self {
         while level.len() > 1 {
             level = Self::pack(level, Node::branch);
         }

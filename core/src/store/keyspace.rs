@@ -12,6 +12,7 @@ use alloc::vec::Vec;
 use core::num::NonZeroU64;
 use core::ops::Range;
 
+pub(super) use restore::LoadedKeys;
 use serde::{Deserialize, Serialize};
 
 use super::btree::{BTree, ByteSize, Detached, SortKey};

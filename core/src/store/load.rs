@@ -12,7 +12,7 @@ use super::cluster::ClusterRow;
 use super::event::Event;
 use super::history::{History, SliceInfo, UNHASHED};
 use super::key::Key;
-use super::keyspace::{DirectoryRow, KeyRow, Keyspace};
+use super::keyspace::{DirectoryRow, KeyRow, Keyspace, LoadedKeys};
 use super::lease::{LeaseRow, Leases};
 use super::request::{RequestKey, Requests};
 use super::reserved;
@@ -173,7 +173,7 @@ impl Loader {
                 bytes,
             } => {
                 self.0.tracker.add_hashed(hash, bytes);
-                self.0.keys.push((name, state));
+                self.0.keys.add(name, state);
                 Ok(())
             }
             Decoded::Other(key, row) => self.0.read(key, row),
@@ -219,14 +219,14 @@ impl Loader {
 
 impl fmt::Debug for Loader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Loader({} keys)", self.0.keys.len())
+        f.debug_struct("Loader").finish_non_exhaustive()
     }
 }
 
 #[derive(Default)]
 struct LoadedRows {
     tracker: ChangeTracker,
-    keys: Vec<(Value, Key)>,
+    keys: LoadedKeys,
     revisions: Revisions,
     purge: Option<Purge>,
     slice_revisions: BTreeMap<u64, i64>,

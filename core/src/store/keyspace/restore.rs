@@ -6,30 +6,42 @@ use core::mem;
 
 use super::{DirectoryRow, Keyspace, NodeRef, parent, sorted};
 use crate::ids::V3Revision;
-use crate::store::btree::BTree;
+use crate::store::btree::{BTree, Builder};
 use crate::store::key::{Key, Keys};
 use crate::store::v3::SharedLeases;
 use crate::store::{Path, Value};
+
+/// The keys that have been read so far.
+#[derive(Default)]
+pub(in crate::store) struct LoadedKeys {
+    paths: Builder<Value, Key>,
+    others: Builder<Value, Key>,
+}
+
+impl LoadedKeys {
+    pub(in crate::store) fn add(&mut self, name: Value, key: Key) {
+        if Path::can_name_key(&name) {
+            self.paths.add(name, key);
+        } else {
+            self.others.add(name, key);
+        }
+    }
+}
 
 impl Keyspace {
     /// Builds the keyspace from saved rows, fastest if they are in key order. Fails with a key that
     /// occurs twice. The caller must [`check`](Self::check) the result.
     pub(in crate::store) fn restore(
-        mut keys: Vec<(Value, Key)>,
+        keys: LoadedKeys,
         directories: Vec<(Value, DirectoryRow)>,
         mut leases: SharedLeases,
     ) -> Result<Self, Value> {
-        for (name, key) in &keys {
+        let (paths, others) = (keys.paths.finish()?, keys.others.finish()?);
+        for (name, key) in paths.iter().chain(others.iter()) {
             leases.reattach(name, 0, key.lease());
         }
-        let others = keys
-            .extract_if(.., |(name, _)| !Path::can_name_key(name))
-            .collect();
         Ok(Self {
-            keys: Keys {
-                paths: BTree::from_sorted(sorted(keys)?),
-                others: BTree::from_sorted(sorted(others)?),
-            },
+            keys: Keys { paths, others },
             directories: BTree::from_sorted(sorted(directories)?),
             leases,
         })
