@@ -19,6 +19,7 @@ mod keepalive;
 mod leader;
 mod lost_slice;
 mod member_requests;
+mod memory;
 mod outage;
 mod output;
 mod policy;
@@ -50,6 +51,7 @@ pub use impairment::Impairment;
 pub use input::Input;
 pub use join::JoinRefusal;
 use member_requests::MemberRequests;
+pub use memory::{MemoryLimit, MemoryPlan};
 pub use output::Output;
 pub use policy::Policy;
 pub use purge::PurgeStage;
@@ -116,6 +118,7 @@ pub struct Replica {
     watch_headers: BTreeMap<WatchId, Header>,
     requests: Requests,
     policy: Policy,
+    memory: MemoryPlan,
     budget: Budget,
     v3: V3State,
     /// Results that the compatibility interface returns separately from their replies.
@@ -235,6 +238,7 @@ impl Replica {
             watch_headers: BTreeMap::new(),
             requests: Requests::default(),
             policy: Policy::default(),
+            memory: MemoryPlan::new(&config, &Policy::default(), 0),
             budget: Budget::default(),
             v3: V3State::new(seed.rotate_left(32)),
             unclaimed: BTreeMap::new(),
@@ -608,6 +612,7 @@ impl Replica {
         self.store
             .checkpointed(applied, self.config.history_hot_bytes);
         self.checkpointed = applied;
+        self.plan_memory();
         self.raft.trim(applied.index.next());
     }
 

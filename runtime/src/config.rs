@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use quorate_core::membership::ClusterFormat;
+use quorate_core::replica::MemoryLimit;
 use quorate_core::wal::WalLimits;
 use quorate_core::{AutoCompaction, Config, Duration};
 
@@ -109,6 +110,8 @@ pub struct ExtendedOptions {
     pub quota_bytes: Option<u64>,
     /// Whether checkpoints grow with the store, up to four times the configured size.
     pub scales_checkpoints: bool,
+    /// The memory within which the log and the caches must fit. Without it, they have full size.
+    pub memory: Option<MemoryLimit>,
     /// `--auto-compaction-*`: how much v3 history to keep while this member leads.
     pub auto_compaction: Option<AutoCompaction>,
     /// Whether a new cluster's first write gets index 3 instead of 1, as etcd clients expect.

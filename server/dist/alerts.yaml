@@ -192,6 +192,24 @@ groups:
           description: >-
             Clients get "database space exceeded". Delete keys or raise --quota-backend-bytes.
 
+      - alert: QuorateMemoryShort
+        expr: >-
+          quorate_memory_needed_bytes / quorate_memory_limit_bytes > 0.8
+          and quorate_memory_limit_bytes > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          check: memory
+          advice: correctSettings
+          runbook_url: docs/limits.md#sizing-memory
+          summary: >-
+            With its data, {{ $labels.instance }} can need {{ $value | humanizePercentage }} of its
+            memory
+          description: >-
+            Heavy writes or a snapshot transfer may get it killed. Give it more memory, or delete
+            keys.
+
       - alert: QuorateDiskFull
         expr: quorate_disk_full == 1
         labels:

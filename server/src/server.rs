@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate_core::Config;
 use quorate_core::RequestError;
+use quorate_core::replica::MemoryLimit;
 use quorate_core::store::{Command, Operation, Publish};
 use quorate_core::wal::WalLimits;
 use quorate_runtime::{DirectoryState, Fatal, Node, PeerTls, Running, StartError, View};
@@ -17,6 +18,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tracing::{debug, info, warn};
 
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
+use crate::config::memory::memory_limit;
 use crate::config::{
     BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Listen, Options, UsageError,
 };
@@ -696,6 +698,13 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     // A member that cannot keep up refuses requests, so that its clients try another.
     extended.steps_aside = true;
     extended.scales_checkpoints = options.extended().scales_checkpoints;
+    extended.memory = memory_limit().map(|bytes| {
+        let mut limit = MemoryLimit::new(bytes, options.extended().client_memory_bytes as u64);
+        // A program may have changed the option without the flag.
+        limit.has_fixed_log = options.extended().has_fixed_log
+            || options.log_bytes_max != Config::default().log_bytes_max;
+        limit
+    });
     extended.wal_dir.clone_from(&options.extended().wal_dir);
     extended.leader_priority = options.extended().leader_priority;
     extended.backup_log_bytes = Some(options.extended().backup_log_bytes);

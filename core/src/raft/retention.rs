@@ -19,6 +19,7 @@ pub(super) struct Trimming {
     /// The entries below this index were purged, so they are not kept for peers.
     purged_below: Index,
     snapshot_bytes: usize,
+    snapshot_bytes_min: usize,
     store_bytes: usize,
     /// The last log index at the previous pass.
     last: Index,
@@ -39,6 +40,12 @@ impl Raft {
         self.maybe_trim();
     }
 
+    /// Changes the usual size limit, and the least that a snapshot in transit adds to it.
+    pub(crate) const fn set_log_limits(&mut self, usual_bytes: usize, snapshot_bytes_min: usize) {
+        self.config.log_bytes_max = usual_bytes;
+        self.trimming.snapshot_bytes_min = snapshot_bytes_min;
+    }
+
     /// Lets the log grow by the size of a snapshot while one is in transit.
     pub(crate) const fn set_snapshot_bytes(&mut self, bytes: usize) {
         self.trimming.snapshot_bytes = bytes;
@@ -52,7 +59,8 @@ impl Raft {
     /// The size limit of the log while a peer receives a snapshot or catches up from one.
     pub(super) fn snapshot_log_bytes_max(&self) -> usize {
         let usual = self.config.log_bytes_max;
-        usual.saturating_add(usual.max(self.trimming.snapshot_bytes))
+        let extra_min = usual.max(self.trimming.snapshot_bytes_min);
+        usual.saturating_add(extra_min.max(self.trimming.snapshot_bytes))
     }
 
     /// Trims the entries that the leader no longer keeps for any peer.

@@ -20,7 +20,9 @@ const COUNTED_FAILURES_MAX: u32 = 6;
 pub(super) struct Schedule {
     base_bytes: usize,
     /// The same threshold, scaled to the store's current size.
-    bytes_max: usize,
+    scaled_bytes: usize,
+    /// The highest threshold that the memory allows.
+    planned_bytes: usize,
     interval: Duration,
     in_flight: Option<InFlight>,
     bytes: usize,
@@ -45,7 +47,8 @@ impl Schedule {
     pub(super) fn new(config: &Config, now: Instant) -> Self {
         Self {
             base_bytes: config.checkpoint_bytes,
-            bytes_max: config.checkpoint_bytes,
+            scaled_bytes: config.checkpoint_bytes,
+            planned_bytes: usize::MAX,
             interval: config.checkpoint_interval,
             in_flight: None,
             bytes: 0,
@@ -64,7 +67,15 @@ impl Schedule {
 
     pub(super) fn scale_to(&mut self, row_bytes: u64) {
         let bytes = scaled_checkpoint_bytes(self.base_bytes as u64, row_bytes);
-        self.bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
+        self.scaled_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+    }
+
+    pub(super) const fn limit_to(&mut self, bytes: usize) {
+        self.planned_bytes = bytes;
+    }
+
+    fn bytes_max(&self) -> usize {
+        self.scaled_bytes.min(self.planned_bytes)
     }
 
     pub(super) const fn expedite(&mut self) {
@@ -84,9 +95,9 @@ impl Schedule {
     /// Brings a nearly due checkpoint forward, because a slice has just closed. A checkpoint writes
     /// the open slice's events into the tables, and they are written again, to a file, when it
     /// closes. Right now the open slice is empty, so nothing is written twice.
-    pub(super) const fn on_slice_closed(&mut self) {
+    pub(super) fn on_slice_closed(&mut self) {
         // "Nearly" is three quarters of the threshold.
-        self.is_expedited |= self.bytes >= self.bytes_max - self.bytes_max / 4;
+        self.is_expedited |= self.bytes >= self.bytes_max() - self.bytes_max() / 4;
     }
 
     pub(super) const fn freed(&mut self, bytes: u64) {
@@ -111,7 +122,7 @@ impl Schedule {
         let is_urgent =
             self.is_under_pressure && reclaimable >= self.base_bytes as u64 / PRESSURE_DIVISOR;
         // `changed_at` is in the past, so it means "at once".
-        let due = if is_urgent || self.is_failing() || self.bytes >= self.bytes_max {
+        let due = if is_urgent || self.is_failing() || self.bytes >= self.bytes_max() {
             changed_at
         } else {
             changed_at + self.interval
@@ -177,7 +188,7 @@ impl Schedule {
     pub(super) fn backlog(&self) -> usize {
         match &self.in_flight {
             Some(taken) => taken.bytes.saturating_add(self.bytes),
-            None if self.bytes >= self.bytes_max => self.bytes,
+            None if self.bytes >= self.bytes_max() => self.bytes,
             None => 0,
         }
     }

@@ -22,6 +22,10 @@ use crate::wal::LogPurge;
 #[non_exhaustive]
 // `arbitrary` picks variants by position. It skips the newer ones, so that the saved fuzz corpora
 // keep their meaning, and those that return data from an output.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "`SetPolicy` is released without a box"
+)]
 pub enum Input {
     /// The clock has reached [`Replica::deadline`](super::Replica::deadline). Harmless at any time.
     Deadline,

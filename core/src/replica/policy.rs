@@ -6,7 +6,7 @@ use core::num::NonZeroUsize;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AutoCompaction, Replica};
+use super::{AutoCompaction, MemoryLimit, Replica};
 use crate::config::Config;
 use crate::ids::RequestId;
 use crate::protocol::RequestError;
@@ -85,6 +85,9 @@ pub struct Policy {
     /// The sizes at which the member switches to another code path.
     #[serde(default)]
     pub thresholds: Thresholds,
+    /// The log and the caches shrink to fit this: see [`Replica::memory_plan`].
+    #[serde(default)]
+    pub memory: Option<MemoryLimit>,
 }
 
 impl Policy {
@@ -142,6 +145,7 @@ impl Replica {
         self.raft
             .set_full_disk_allowance(policy.full_disk_allowance);
         self.policy = policy;
+        self.plan_memory();
         if !self.policy.scales_checkpoints {
             // The threshold for an empty store is the configured one.
             self.schedule.scale_to(0);
@@ -173,7 +177,7 @@ impl Replica {
     pub(super) fn update_throttle(&mut self, now: Instant) {
         let excess =
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
-        let unsaved = excess(self.schedule.backlog(), self.policy.checkpoint_backlog_max);
+        let unsaved = excess(self.schedule.backlog(), self.memory.checkpoint_backlog_max);
         let unapplied = excess(self.raft.unapplied_bytes(), self.policy.apply_backlog_max);
         let throttle = match unsaved.max(unapplied) {
             0 if !self.schedule.awaits_space() => Throttle::Off,

@@ -57,6 +57,7 @@ impl Replica {
         let before = self.store.applied().index;
         self.forget_stale_time();
         self.store.install(*store);
+        self.plan_memory();
         self.expiry.on_progress(now, &mut self.raft, &self.store);
         self.v3.views = Default::default();
         self.checkpointed = last;

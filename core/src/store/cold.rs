@@ -51,6 +51,11 @@ impl ColdSlices {
         }
     }
 
+    /// Slots beyond a lower limit are freed before the next load.
+    pub(super) const fn set_slots_max(&mut self, slots_max: usize) {
+        self.slots_max = slots_max;
+    }
+
     /// Registers `watch` as a reader of `keys` in `slice`. Returns the events, or `None` if they
     /// must be loaded first.
     pub(super) fn read(
@@ -109,7 +114,7 @@ impl ColdSlices {
             return Some(slice);
         }
         let &slice = self.queue.front()?;
-        if self.slots.len() >= self.slots_max {
+        while self.slots.len() >= self.slots_max {
             let held = self.slots.iter().filter(|(_, slot)| !slot.is_loading);
             let unread = held.filter(|(slice, _)| !self.readers.contains_key(slice));
             let (&oldest, _) = unread.min_by_key(|(_, slot)| slot.used)?;

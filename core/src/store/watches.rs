@@ -487,6 +487,10 @@ impl Watches {
         self.cold.needed()
     }
 
+    pub(crate) const fn set_cold_slices_max(&mut self, slices: usize) {
+        self.cold.set_slots_max(slices);
+    }
+
     /// The number of paths with a live v2 watch.
     #[must_use]
     pub fn live_paths(&self) -> usize {

@@ -33,6 +33,7 @@ pub fn raft(data: &[u8]) {
 
 /// One fuzzed action. `member` and `packet` are positions, which wrap around.
 #[derive(Debug, Arbitrary)]
+#[expect(clippy::large_enum_variant, reason = "only one exists at a time")]
 enum Action {
     Input {
         member: u8,

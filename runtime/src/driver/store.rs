@@ -22,6 +22,7 @@ pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
     policy.steps_aside = extended.steps_aside;
     policy.scales_checkpoints = extended.scales_checkpoints;
     policy.leader_priority = extended.leader_priority;
+    policy.memory = extended.memory;
     policy
 }
 
@@ -36,7 +37,12 @@ impl Driver {
         metrics.v3_floor.set(store.v3_floor());
         metrics.v3_leases.set(gauge(store.v3_lease_count()));
         metrics.live_bytes.set(gauge(store.live_bytes()));
-        let space = &self.shared.space;
+        metrics
+            .memory_needed
+            .set(gauge(self.replica.memory_needed()));
+        let (space, plan) = (&self.shared.space, self.replica.memory_plan());
+        self.shared.storage.history.follow_plan(plan);
+        space.view_bytes.store(plan.view_bytes, Relaxed);
         let was_live = space.live_bytes.swap(store.live_bytes(), Relaxed);
         space.alarm().on_size(store.live_bytes(), space.quota_bytes);
         // The count of displaced bytes restarts when a received snapshot replaces the whole store.

@@ -11,6 +11,8 @@ use crate::util::lock;
 pub(crate) struct SpaceState {
     pub(crate) live_bytes: AtomicU64,
     pub(crate) displaced_bytes: AtomicU64,
+    /// The outdated keys and values that reads may keep in memory.
+    pub(crate) view_bytes: AtomicU64,
     pub(crate) quota_bytes: Option<u64>,
     alarm: Mutex<QuotaAlarm>,
 }

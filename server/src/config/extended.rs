@@ -54,6 +54,8 @@ pub struct Extended {
     pub(crate) wal_dir: Option<PathBuf>,
     /// Whether checkpoints grow with the store, because no flag has fixed their size.
     pub(crate) scales_checkpoints: bool,
+    /// Whether a flag has fixed the log for lagging followers, whatever the memory.
+    pub(crate) has_fixed_log: bool,
     pub(crate) logs: LogOptions,
     pub(crate) hash_check: HashCheckOptions,
     pub(crate) http2: Http2Options,
@@ -93,6 +95,7 @@ impl Extended {
             has_default_quota: quota == Some(0),
             client_memory_bytes,
             scales_checkpoints: !flags.is_given("checkpoint-bytes"),
+            has_fixed_log: flags.is_given("log-retention-bytes"),
             enable_v2: flags.is_on("enable-v2"),
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),

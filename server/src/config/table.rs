@@ -330,12 +330,12 @@ const STORAGE: &[Flag] = &[
         "Maximum number of events in the watch history; 0 means no limit (etcd keeps 1000)."),
     flag(Own, "checkpoint-bytes", "BYTES", "16MiB",
         "Log growth that triggers a checkpoint. If not given, it rises to 64MiB as the store \
-         grows."),
+         grows, and falls to 4MiB as memory gets short."),
     flag(Own, "checkpoint-interval", "TIME", "5m",
         "Maximum time between a write and its checkpoint."),
     flag(Own, "log-retention-bytes", "BYTES", "128MiB",
         "Checkpointed log kept in memory for lagging followers; a follower further behind \
-         receives a snapshot."),
+         receives a snapshot. If not given, it falls to 8MiB as memory gets short."),
     flag(Own, "backup-log-bytes", "BYTES", "1GiB",
         "Log kept on disk while a continuous backup runs, so that it can resume without a gap."),
     flag(Own, "wal-segment-bytes", "BYTES", "16MiB",

@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use super::collection::Collections;
 use super::health_inputs::HealthInputs;
 use super::scrape::Scraper;
+use crate::config::memory::memory_limit;
 use crate::usage::Activity;
 
 /// The process metrics, and the state that the monitoring endpoints share.
@@ -45,6 +46,8 @@ metrics! {
             => "process_cpu_seconds", "User and system CPU time, in seconds";
         resident: Gauge => "process_resident_memory_bytes", "Resident memory, in bytes";
         virtual_memory: Gauge => "process_virtual_memory_bytes", "Virtual memory, in bytes";
+        memory_limit: Gauge => "quorate_memory_limit_bytes",
+            "The memory of the machine, or the cgroup's limit if that is less";
         open_files: Gauge => "process_open_fds", "Open file descriptors";
         files_max: Gauge => "process_max_fds", "Limit on open file descriptors";
         disk_free: Gauge => "quorate_disk_free_bytes",
@@ -102,6 +105,7 @@ impl ProcessMetrics {
                 }
             }
         }
+        set(&self.values.memory_limit, memory_limit().unwrap_or(0));
         if let Ok(files) = fs::read_dir("/proc/self/fd") {
             // Exclude the descriptor that is used to read this directory.
             set(

@@ -258,6 +258,8 @@ fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
     if idle.replica.policy().scales_checkpoints {
         config.checkpoint_bytes = share.clamp(config.checkpoint_bytes, 4 * config.checkpoint_bytes);
     }
+    let planned_bytes = idle.replica.memory_plan().checkpoint_bytes_max;
+    config.checkpoint_bytes = config.checkpoint_bytes.min(planned_bytes);
     maintenance.check_idle(
         idle.node_index,
         idle.now,

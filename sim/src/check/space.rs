@@ -204,11 +204,12 @@ fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     // Entries appended since the trim may stay until the next one.
     let appended_bytes: usize = record.new_entries(raft).map(Entry::weight).sum();
     let is_sending_snapshot = !record.snapshot_targets.is_empty() || !raft.sending().is_empty();
-    let mut limit = checks.config.log_bytes_max;
+    let mut limit = step.replica.memory_plan().log_bytes;
     // A peer that receives a snapshot needs the log after it, so the limit grows.
     if is_sending_snapshot {
         let snapshot_bytes = usize::try_from(record.snapshot_bytes).unwrap_or(usize::MAX);
-        limit = limit.saturating_add(limit.max(snapshot_bytes));
+        let extra_min = step.replica.memory_plan().snapshot_log_bytes;
+        limit = limit.saturating_add(extra_min.max(snapshot_bytes));
     }
     let bytes = raft.log_bytes() - appended_bytes;
     check_log_retention(
@@ -255,7 +256,7 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let trimmed = trimmed.map(|entry| entry.entry().weight()).sum();
     // More is retained for a peer that is receiving a snapshot.
     let is_sending_snapshot = raft.sending().values().any(|last| last.next() >= start);
-    let limit = checks.config.log_bytes_max;
+    let limit = step.replica.memory_plan().log_bytes;
     // The log size up to which such a trim is a violation.
     let retention_min = if is_sending_snapshot && !is_new_transfer {
         limit.saturating_add(limit / 8)

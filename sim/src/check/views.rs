@@ -21,11 +21,7 @@ pub(super) fn cached_views_are_bounded(checks: &mut Checks, idle: &Idle<'_>) -> 
         return Ok(());
     }
     let views = &mut checks.machines[node_index].views;
-    let limit = replica
-        .policy()
-        .thresholds
-        .view_bytes_max
-        .max(store.live_bytes() / 8);
+    let limit = replica.memory_plan().view_bytes.max(store.live_bytes() / 8);
     if replica.holdings().cached_views == 0 {
         views.bytes_max = limit;
         return Ok(());

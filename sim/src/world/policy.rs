@@ -7,6 +7,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use quorate_core::replica::MemoryLimit;
 use quorate_core::{AutoCompaction, Config, Policy, Thresholds};
 
 use super::context::Context;
@@ -155,4 +156,11 @@ fn lower_limits(policy: &mut Policy, config: &Config, lowering: &mut Lowering) {
     lowering.sometimes(&mut limits.member_queue_max, &[1, 2]);
     lowering.often(&mut limits.catch_up_bytes_min, &[0]);
     lowering.often(&mut limits.catch_up_rate_max, &[20_000, 200_000]);
+    if lowering.draw.percent(lowering.percent / 2) {
+        // A run's data takes a few thousand bytes, so the plan changes as it grows and shrinks.
+        let mut memory = MemoryLimit::new(*lowering.draw.pick(&[5_000, 20_000, 50_000]), 0);
+        memory.reserved_bytes = 0;
+        memory.full_room_bytes = 32_000;
+        policy.memory = Some(memory);
+    }
 }

@@ -20,7 +20,6 @@ type Key = (SliceId, u64);
 /// paginated read would otherwise load again for each page.
 #[derive(Debug)]
 pub(super) struct Cache<T> {
-    bytes_max: usize,
     state: Mutex<State<T>>,
 }
 
@@ -30,6 +29,7 @@ struct State<T> {
     /// The items by the number of their last use, each with the value of `clock` at that time.
     order: BTreeMap<u64, (Key, u64)>,
     bytes: usize,
+    bytes_max: usize,
     clock: u64,
 }
 
@@ -46,9 +46,10 @@ impl<T: Clone> Cache<T> {
             items: BTreeMap::new(),
             order: BTreeMap::new(),
             bytes: 0,
+            bytes_max,
             clock: 0,
         });
-        Self { bytes_max, state }
+        Self { state }
     }
 
     pub(super) fn get(&self, key: Key) -> Option<T> {
@@ -62,13 +63,25 @@ impl<T: Clone> Cache<T> {
     pub(super) fn insert(&self, key: Key, value: T, bytes: usize) {
         let mut state = lock(&self.state);
         let mut evicted = Vec::from_iter(state.remove(key));
-        while state.bytes + bytes > self.bytes_max
+        while state.bytes + bytes > state.bytes_max
             && let Some(&(oldest, _)) = state.order.values().next()
         {
             evicted.extend(state.remove(oldest));
         }
         state.push(key, value, bytes);
         // Freeing a slice takes long, so `evicted` is dropped without the lock.
+        drop(state);
+    }
+
+    pub(super) fn resize(&self, bytes_max: usize) {
+        let (mut state, mut evicted) = (lock(&self.state), Vec::new());
+        state.bytes_max = bytes_max;
+        while state.bytes > bytes_max
+            && state.items.len() > 1
+            && let Some(&(oldest, _)) = state.order.values().next()
+        {
+            evicted.extend(state.remove(oldest));
+        }
         drop(state);
     }
 
@@ -95,7 +108,7 @@ impl<T: Clone> Cache<T> {
         let bytes: usize = state.items.values().map(|item| item.bytes).sum();
         assert_eq!(bytes, state.bytes, "the cache miscounts its bytes");
         assert!(
-            bytes <= self.bytes_max || state.items.len() == 1,
+            bytes <= state.bytes_max || state.items.len() == 1,
             "the cache exceeds its limit"
         );
         assert_eq!(

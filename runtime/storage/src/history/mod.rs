@@ -15,13 +15,14 @@ mod reader;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use cache::Cache;
 pub use key_scan::KeyScan;
 use postcard::experimental::serialized_size;
+use quorate_core::replica::MemoryPlan;
 use quorate_core::store::{
     ClosedSlice, Event, Outline, Row, RowKey, RowKind, SliceId, SliceInfo, SliceSum,
 };
@@ -90,6 +91,8 @@ pub struct SliceFiles {
     index_writes: Mutex<()>,
     /// The slices that the scrub verifies out of turn, which also rebuilds their indexes.
     to_scrub: Mutex<BTreeSet<SliceId>>,
+    /// The size that the caches get when they next age.
+    cache_bytes: AtomicUsize,
     index_pages: Cache<Arc<[u8]>>,
     outlines: Cache<Outline>,
 }
@@ -105,6 +108,7 @@ impl SliceFiles {
             is_low_on_space: AtomicBool::new(false),
             index_writes: Mutex::new(()),
             to_scrub: Mutex::default(),
+            cache_bytes: AtomicUsize::new(bytes_max),
             index_pages: Cache::new(bytes_max / INDEX_CACHE_DIVISOR),
             outlines: Cache::new(bytes_max),
         }
@@ -131,7 +135,16 @@ impl SliceFiles {
         lock(&self.to_scrub).pop_last()
     }
 
+    /// Gives the caches their part of the member's memory. Another thread frees what exceeds it.
+    pub fn follow_plan(&self, plan: &MemoryPlan) {
+        let bytes = plan.cache_bytes(self.directory.disk().limits().cached_history_bytes);
+        self.cache_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     pub(crate) fn age_caches(&self) {
+        let bytes_max = self.cache_bytes.load(Ordering::Relaxed);
+        self.index_pages.resize(bytes_max / INDEX_CACHE_DIVISOR);
+        self.outlines.resize(bytes_max);
         self.index_pages.age();
         self.outlines.age();
     }

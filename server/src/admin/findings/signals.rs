@@ -134,7 +134,9 @@ impl Signal {
             None => series(operands).collect(),
             Some((part, whole)) => {
                 let [part, whole] = [part, whole].map(|it| series(it).map(|it| it.1).sum::<f64>());
-                Vec::from_iter((part >= SHARE_EVENTS_MIN).then(|| ("", part / whole)))
+                Vec::from_iter(
+                    (part >= SHARE_EVENTS_MIN && whole > 0.0).then(|| ("", part / whole)),
+                )
             }
         };
         values.retain(|&(_, value)| value > limit);

@@ -200,6 +200,27 @@ tests:
           - labels: '{alertname="QuorateQuotaReached", instance="bad"}'
             value: 1
 
+  - name: the data outgrows the memory
+    input_series:
+      - series: 'quorate_memory_needed_bytes{instance="bad"}'
+        values: 90x30
+      - series: 'quorate_memory_limit_bytes{instance="bad"}'
+        values: 100x30
+      - series: 'quorate_memory_needed_bytes{instance="good"}'
+        values: 70x30
+      - series: 'quorate_memory_limit_bytes{instance="good"}'
+        values: 100x30
+      - series: 'quorate_memory_needed_bytes{instance="unknown"}'
+        values: 70x30
+      - series: 'quorate_memory_limit_bytes{instance="unknown"}'
+        values: 0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - labels: '{alertname="QuorateMemoryShort", instance="bad"}'
+            value: 1
+
   - name: the quota refuses a large write
     input_series:
       - series: 'quorate_quota_refusals_total{instance="bad"}'

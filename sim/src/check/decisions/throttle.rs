@@ -46,7 +46,7 @@ fn has_low_margin(policy: &Policy) -> bool {
 }
 
 fn is_behind(replica: &Replica) -> bool {
-    let limit = replica.policy().checkpoint_backlog_max;
+    let limit = replica.memory_plan().checkpoint_backlog_max;
     limit.is_some_and(|limit| {
         let backlog = replica.checkpointed().index.0 + 1..=replica.store().applied().index.0;
         let entries = backlog.filter_map(|index| replica.raft().entry(Index(index)));

@@ -453,6 +453,7 @@ impl Simulation {
             let replica = self.nodes.replica(node_index);
             let shared = &self.storages[node_index].running().shared;
             shared.format_gate.require(replica.required_format());
+            shared.history.follow_plan(replica.memory_plan());
             if matches!(output, Output::Checkpoint(_)) {
                 shared.before_checkpoint(replica.store());
                 self.storages

@@ -42,6 +42,7 @@ const ALERTS: &[(&str, Cause)] = &[
     ("DiskSlow", Table("the disk is slow")),
     ("QuotaNearlyReached", Table("the quota is nearly used")),
     ("QuotaReached", Metrics("quorate_quota_refusals_total 1")),
+    ("MemoryShort", Metrics("quorate_memory_needed_bytes 450\nquorate_memory_limit_bytes 500")),
     ("DiskFull", Table("the disk is full")),
     ("DiskFills", Status(r#"{"diskFreeBytes": 1000000000}"#)),
     ("CheckpointsFail", Metrics("quorate_checkpoints_failed_total 2")),

@@ -1,0 +1,215 @@
+//! Divides a member's memory: derives the sizes of its log and caches from what its data leaves.
+//!
+//! The allocator, the process, the clients and two copies of the data come first. The second copy
+//! is a received snapshot, the log that a leader keeps while it sends one, or the keys of an old
+//! revision. The rest is the *room*. While that is less than the log and the caches can take at
+//! their full sizes, all of them shrink by the same factor.
+//!
+//! The plan is made again after each checkpoint, which is also when the log is trimmed.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Policy, Replica};
+use crate::config::Config;
+use crate::space::scaled_checkpoint_bytes;
+use crate::store::Store;
+
+/// The memory of a member without data or clients, with the pages of its program.
+const PROCESS_BYTES: u64 = 48 << 20;
+
+/// What a member under load needs besides, at the smallest sizes.
+const WORKING_BYTES: u64 = 48 << 20;
+
+/// The memory of a key beyond what the quota counts for it.
+const KEY_EXTRA_BYTES: u64 = 96;
+
+/// The memory that the log and the caches can take at their full sizes. It is over twice their sum,
+/// because a tiny change takes about four times the bytes that it counts for.
+const FULL_ROOM_BYTES: u64 = 2 << 30;
+
+/// Sizes shrink in sixteenths. Below one, checkpoints would take much of the disk's time.
+const SHARES: usize = 16;
+
+/// A transfer of history takes long even for a small store, and begins again if the log runs out.
+/// So that log keeps half of its size, and the writes beside it slow down to as little as a quarter
+/// of their usual rates, which makes it last as long.
+const SNAPSHOT_LOG_SHARES_MIN: usize = 8;
+const CATCH_UP_RATE_SHARES_MIN: usize = 4;
+
+/// A watch that reads slowly keeps its slice loaded, and must not hold up all others.
+const COLD_SLICES_MIN: usize = 2;
+
+/// The memory that a member may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MemoryLimit {
+    /// For the whole process.
+    pub total_bytes: u64,
+    /// The part for the clients and the process itself.
+    pub reserved_bytes: u64,
+    /// The room from which on nothing shrinks. The simulator lowers it.
+    pub full_room_bytes: u64,
+    /// Whether the operator has chosen [`Config::log_bytes_max`], so that it does not shrink.
+    pub has_fixed_log: bool,
+}
+
+/// The sizes that are in force.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemoryPlan {
+    /// In place of [`Config::log_bytes_max`].
+    pub log_bytes: usize,
+    /// While a snapshot is sent, the log may grow by this much, or by the store's size if that is
+    /// more.
+    pub snapshot_log_bytes: usize,
+    /// The log that triggers a checkpoint is at most this.
+    pub checkpoint_bytes_max: usize,
+    /// In place of [`Policy::checkpoint_backlog_max`].
+    pub checkpoint_backlog_max: Option<usize>,
+    /// In place of [`Config::cold_slices_max`].
+    pub cold_slices: usize,
+    /// In place of [`Thresholds::view_bytes_max`](crate::Thresholds::view_bytes_max).
+    pub view_bytes: u64,
+    catch_up_rate: u64,
+    shares: usize,
+}
+
+impl MemoryLimit {
+    /// A limit of `total_bytes`, of which clients have a budget of `client_bytes`.
+    #[must_use]
+    pub const fn new(total_bytes: u64, client_bytes: u64) -> Self {
+        Self {
+            total_bytes,
+            reserved_bytes: client_bytes.saturating_add(PROCESS_BYTES),
+            full_room_bytes: FULL_ROOM_BYTES,
+            has_fixed_log: false,
+        }
+    }
+
+    /// The sixteenths of their full sizes that the log and the caches get beside this much data.
+    fn shares(self, data_bytes: u64) -> usize {
+        // A fifth is lost to the allocator.
+        let usable = (self.total_bytes / 5 * 4).saturating_sub(self.reserved_bytes);
+        // The default quota leaves no room by this sum. But a full client budget and a snapshot
+        // rarely come together, and a large store needs large checkpoints.
+        let room = usable
+            .saturating_sub(2 * data_bytes)
+            .max(self.total_bytes / 8);
+        let shares = room / (self.full_room_bytes / SHARES as u64).max(1);
+        usize::try_from(shares).map_or(SHARES, |it| it.clamp(1, SHARES))
+    }
+}
+
+impl MemoryPlan {
+    /// The plan for keys and values that take `data_bytes` of memory.
+    pub(super) fn new(config: &Config, policy: &Policy, data_bytes: u64) -> Self {
+        let shares = policy.memory.map_or(SHARES, |it| it.shares(data_bytes));
+        let has_fixed_log = policy.memory.is_some_and(|it| it.has_fixed_log);
+        let log_shares = if has_fixed_log { SHARES } else { shares };
+        let log_bytes = shrink(config.log_bytes_max, log_shares);
+        let snapshot_log_bytes = shrink(
+            config.log_bytes_max,
+            log_shares.max(SNAPSHOT_LOG_SHARES_MIN),
+        );
+        let full_rate = usize::try_from(policy.thresholds.catch_up_rate_max).unwrap_or(usize::MAX);
+        let catch_up_rate = shrink(full_rate, log_shares.max(CATCH_UP_RATE_SHARES_MIN)) as u64;
+        let shrink = |full| shrink(full, shares);
+        let checkpoint_bytes_max = if policy.scales_checkpoints {
+            let largest = scaled_checkpoint_bytes(config.checkpoint_bytes as u64, u64::MAX);
+            shrink(usize::try_from(largest).unwrap_or(usize::MAX))
+        } else {
+            config.checkpoint_bytes
+        };
+        // Writes must not be throttled while a checkpoint takes its usual time.
+        let backlog_min = checkpoint_bytes_max.saturating_mul(4);
+        let backlog = |full| shrink(full).max(backlog_min).min(full);
+        let view_bytes = usize::try_from(policy.thresholds.view_bytes_max).unwrap_or(usize::MAX);
+        let cold_slices = shrink(config.cold_slices_max).max(COLD_SLICES_MIN);
+        Self {
+            log_bytes,
+            snapshot_log_bytes,
+            catch_up_rate,
+            checkpoint_bytes_max,
+            checkpoint_backlog_max: policy.checkpoint_backlog_max.map(backlog),
+            cold_slices: cold_slices.min(config.cold_slices_max),
+            view_bytes: shrink(view_bytes) as u64,
+            shares,
+        }
+    }
+
+    /// The size for a cache of the driver that has `full_bytes` when memory is plentiful.
+    #[must_use]
+    pub const fn cache_bytes(&self, full_bytes: usize) -> usize {
+        shrink(full_bytes, self.shares)
+    }
+}
+
+impl Replica {
+    /// The sizes of the log and the caches.
+    #[must_use]
+    pub const fn memory_plan(&self) -> &MemoryPlan {
+        &self.memory
+    }
+
+    /// An estimate of the least memory in which this member survives heavy writes and, unless it is
+    /// alone, a snapshot transfer. It leaves out the client budget.
+    #[must_use]
+    pub fn memory_needed(&self) -> u64 {
+        let copies = self.membership().members().len().clamp(1, 2) as u64;
+        PROCESS_BYTES + WORKING_BYTES + copies * data_bytes(&self.store)
+    }
+
+    pub(super) fn plan_memory(&mut self) {
+        self.memory = MemoryPlan::new(&self.config, &self.policy, data_bytes(&self.store));
+        self.raft
+            .set_log_limits(self.memory.log_bytes, self.memory.snapshot_log_bytes);
+        self.raft.thresholds.catch_up_rate_max = self.memory.catch_up_rate;
+        self.raft.thresholds = self.raft.thresholds.usable();
+        self.schedule.limit_to(self.memory.checkpoint_bytes_max);
+        self.watches.set_cold_slices_max(self.memory.cold_slices);
+        self.store.thresholds.view_bytes_max = self.memory.view_bytes;
+    }
+}
+
+fn data_bytes(store: &Store) -> u64 {
+    store.live_bytes() + store.key_count() as u64 * KEY_EXTRA_BYTES
+}
+
+const fn shrink(full: usize, shares: usize) -> usize {
+    // In two parts, so that it cannot overflow.
+    full / SHARES * shares + (full % SHARES * shares).div_ceil(SHARES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The log, the largest checkpoint, its backlog and the views. All sizes are in MiB.
+    fn sizes(memory: u64, data: u64, has_flags: bool) -> [usize; 4] {
+        let config = Config::default();
+        let mut policy = Policy::production(&config, 0);
+        let mut limit = MemoryLimit::new(memory << 20, (memory / 4) << 20);
+        limit.has_fixed_log = has_flags;
+        policy.memory = Some(limit);
+        policy.scales_checkpoints = !has_flags;
+        let plan = MemoryPlan::new(&config, &policy, data << 20);
+        let backlog = plan.checkpoint_backlog_max.unwrap();
+        let views = plan.view_bytes.try_into().unwrap();
+        [plan.log_bytes, plan.checkpoint_bytes_max, backlog, views].map(|it| it >> 20)
+    }
+
+    #[test]
+    fn sizes_shrink_with_the_memory_and_as_data_grows() {
+        assert_eq!(sizes(16_384, 6_000, false), [128, 64, 256, 128]);
+        assert_eq!(sizes(4096, 0, false), [128, 64, 256, 128]);
+        assert_eq!(sizes(4096, 550, false), [64, 32, 128, 64]);
+        assert_eq!(sizes(4096, 1228, false), [32, 16, 64, 32]);
+        assert_eq!(sizes(512, 150, false), [8, 4, 16, 8]);
+        assert_eq!(sizes(0, 150, false), [8, 4, 16, 8]);
+    }
+
+    #[test]
+    fn sizes_that_the_operator_has_chosen_stay() {
+        assert_eq!(sizes(512, 150, true), [128, 16, 64, 8]);
+    }
+}
