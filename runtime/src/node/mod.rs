@@ -5,6 +5,7 @@ pub(crate) mod backup_log;
 mod cluster;
 mod hash_check;
 pub(crate) mod history;
+mod large_result;
 mod local_state;
 pub(crate) mod purge;
 pub(crate) mod rules;

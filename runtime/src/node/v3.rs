@@ -4,22 +4,24 @@
 //! builds the reply. A large evaluation runs on a blocking thread, once it has one of a few
 //! *slots*. It stops when its request is dropped or times out, so that its slot becomes free.
 
-use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::store::v3::{Call, Error, Outcome, Reply, Request};
+use quorate_core::store::v3::{Call, Error, Outcome, Reply};
 use quorate_core::{Index, RequestError};
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use super::Node;
-use crate::mailbox::v3::{QUEUED_SCANS_MAX, V3Header, V3Mail};
-use crate::mailbox::{Mail, Shared};
+use super::large_result::{LargeResult, evaluate};
+use crate::mailbox::Mail;
+use crate::mailbox::v3::{V3Header, V3Mail};
 use crate::util::fair_semaphore::{FairSemaphore, Owner};
 
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The driver's response to a call.
+type Submitted = Result<(V3Header, Outcome), RequestError>;
 
 /// A successful v3 response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,8 +92,24 @@ impl Node {
             Box::pin(self.v3_ready()).await?;
         }
         let is_write = call.request.is_write();
-        // Hashing visits the whole store, and its caller chooses how long to wait.
-        let has_timeout = !matches!(call.request, Request::HashKv(_));
+        let repeatable = (!is_write).then(|| Box::new((call.clone(), admitted)));
+        let (header, outcome) = self.submit_v3(call, admitted)?.await?;
+        if outcome.is_cheap() {
+            let reply = evaluate(&self.shared, outcome, &|| true)?;
+            return Ok((V3Response { header, reply }, None));
+        }
+        let read = repeatable.map(|it| *it);
+        let built =
+            Box::pin(LargeResult::new(self.clone(), (header, outcome), read).build(reader()));
+        built.await
+    }
+
+    /// Not an `async fn`, whose future would hold another copy of the call.
+    pub(super) fn submit_v3(
+        &self,
+        call: Call,
+        admitted: Option<Index>,
+    ) -> Result<impl Future<Output = Submitted> + use<>, RequestError> {
         let (reply, response) = oneshot::channel();
         self.offer(Mail::V3(V3Mail::Call {
             call,
@@ -99,24 +117,14 @@ impl Node {
             reply,
             failover: self.failover,
         }))?;
-        let (term, outcome) = response.await.map_err(|_| RequestError::Dropped)??;
-        let header = V3Header {
-            revision: outcome.revision(),
-            term: term.0,
-        };
-        let (reply, reservation) = match outcome.is_cheap() {
-            true => (evaluate(&self.shared, outcome, &|| true)?, None),
-            false => {
-                let evaluation = Box::pin(self.evaluate_blocking(reader(), outcome, is_write));
-                match has_timeout {
-                    true => Box::pin(timeout(self.shared.request_timeout, evaluation))
-                        .await
-                        .map_err(|_| RequestError::Dropped)??,
-                    false => evaluation.await?,
-                }
-            }
-        };
-        Ok((V3Response { header, reply }, reservation))
+        Ok(async move {
+            let (term, outcome) = response.await.map_err(|_| RequestError::Dropped)??;
+            let header = V3Header {
+                revision: outcome.revision(),
+                term: term.0,
+            };
+            Ok((header, outcome))
+        })
     }
 
     /// Runs large `work` on a blocking thread, in turn with the large reads and other work of all
@@ -157,59 +165,6 @@ impl Node {
         }
         Ok(())
     }
-
-    async fn evaluate_blocking<C: Send + 'static, F: Future<Output = Option<C>> + Send>(
-        &self,
-        (owner, reserve): (Owner, impl FnOnce(usize) -> F + Send + 'static),
-        outcome: Outcome,
-        is_write: bool,
-    ) -> Result<(Reply, Option<C>), V3Error> {
-        let limits = &self.shared.v3;
-        let slots = if outcome.reads_disk() {
-            &limits.history_scans
-        } else {
-            &limits.scans
-        };
-        // A write is already applied, so it cannot be refused.
-        if !is_write && slots.is_full_for(&owner, QUEUED_SCANS_MAX) {
-            return Err(RequestError::Busy.into());
-        }
-        let (slots, shared) = (slots.clone(), Arc::clone(&self.shared));
-        let (mut reply, evaluation) = oneshot::channel();
-        // In a task, so that a caller that is no longer polled cannot keep a slot.
-        tokio::spawn(async move {
-            let admission = async {
-                let slot = slots.acquire(owner.clone(), 1).await;
-                let measure = move || (outcome.evaluation_bytes(), outcome);
-                let (bytes, outcome) = spawn_blocking(measure).await.ok()?;
-                let mut reserving = pin!(reserve(bytes));
-                tokio::select! {
-                    biased;
-                    reservation = &mut reserving => return Some((slot, reservation, outcome)),
-                    // The work that would free memory may need this slot.
-                    () = async {} => drop(slot),
-                }
-                let reservation = reserving.await;
-                Some((slots.acquire(owner, 1).await, reservation, outcome))
-            };
-            let (slot, reservation, outcome) = tokio::select! {
-                Some(admitted) = admission => admitted,
-                () = reply.closed() => return,
-            };
-            spawn_blocking(move || {
-                let _slot = slot;
-                let result = match reservation {
-                    Some(_) => {
-                        evaluate(&shared, outcome, &|| !reply.is_closed()).map_err(Into::into)
-                    }
-                    None if is_write => Err(Error::ResultLost.into()),
-                    None => Err(RequestError::Busy.into()),
-                };
-                let _ = reply.send(result.map(|it| (it, reservation)));
-            });
-        });
-        evaluation.await.map_err(|_| RequestError::Dropped)?
-    }
 }
 
 /// Runs `work` on a blocking thread once it has a slot. The slot is awaited in a task, because a
@@ -229,17 +184,4 @@ pub(super) async fn run_in_turn<T: Send + 'static>(
         spawn_blocking(work).await.ok()
     });
     task.join_next().await?.ok()?
-}
-
-fn evaluate(
-    shared: &Shared,
-    outcome: Outcome,
-    is_wanted: &dyn Fn() -> bool,
-) -> Result<Reply, Error> {
-    let files = &shared.storage.history;
-    let (reply, view) = outcome.evaluate_from(is_wanted, &mut files.reader(is_wanted));
-    if let Some(view) = view {
-        let _ = shared.inbox.send(Mail::V3(V3Mail::Cache(Box::new(view))));
-    }
-    reply
 }

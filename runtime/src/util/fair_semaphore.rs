@@ -62,6 +62,11 @@ impl FairSemaphore {
         lock(&self.0).is_full_for(owner, limit)
     }
 
+    /// See [`FairQueue::grants`].
+    pub(crate) fn grants(&self) -> u64 {
+        lock(&self.0).grants()
+    }
+
     fn permit(&self, claim: Claim<Owner>) -> FairPermit {
         let semaphore = self.clone();
         FairPermit { semaphore, claim }

@@ -18,6 +18,7 @@ pub struct FairQueue<O, W> {
     privileged: O,
     used: usize,
     waiting: usize,
+    grants: u64,
     sequence: u64,
     /// Only the owners with running or waiting requests.
     owners: BTreeMap<O, Share<W>>,
@@ -66,6 +67,7 @@ impl<O: Clone + Ord, W> FairQueue<O, W> {
             privileged,
             used: 0,
             waiting: 0,
+            grants: 0,
             sequence: 0,
             owners: BTreeMap::new(),
             queue: BTreeMap::new(),
@@ -132,6 +134,7 @@ impl<O: Clone + Ord, W> FairQueue<O, W> {
         });
         self.used += permits;
         self.waiting -= 1;
+        self.grants += 1;
         Some(handle)
     }
 
@@ -141,6 +144,12 @@ impl<O: Clone + Ord, W> FairQueue<O, W> {
     pub fn is_full_for(&self, owner: &O, limit: usize) -> bool {
         let own = self.owners.get(owner).map_or(0, |it| it.waiting.len());
         self.waiting >= limit && own >= OWN_QUEUE_MIN
+    }
+
+    /// How many requests have left the queue with their permits, which shows whether it moves.
+    #[must_use]
+    pub const fn grants(&self) -> u64 {
+        self.grants
     }
 
     /// Whether no trace of any claim is left.
