@@ -47,6 +47,10 @@ impl<H: Clone, W> Admission<H, W> {
         } else if (is_upload || cost > eviction::LARGE_BYTES) && self.waiting_bytes > self.level(1)
         {
             (self.level(10), self.total)
+        } else if kind == ChargeKind::Lasting && connection.account != id {
+            // Each waiting stream invites another. Together they would overdraw the budget, which
+            // closes their connection with the streams that did fit.
+            (self.level(11), self.level(14))
         } else {
             (self.level(11), self.level(20))
         };
