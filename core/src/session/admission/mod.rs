@@ -190,6 +190,8 @@ struct Connection {
     requests: usize,
     /// The number of its requests that [are lasting](Account::is_lasting).
     lasting: usize,
+    /// The number of its requests that have ended while it was bursting. It may wrap.
+    completed: usize,
     /// Whether it has a [`StreamLimit`].
     has_share: bool,
     is_guest: bool,
@@ -274,6 +276,7 @@ impl<H: Clone, W> Admission<H, W> {
             upload_bytes: 0,
             requests: 0,
             lasting: 0,
+            completed: 0,
             has_share: false,
             is_guest: true,
             is_established: false,
@@ -301,6 +304,8 @@ impl<H: Clone, W> Admission<H, W> {
             if connection.account == id {
                 connection.has_share = false;
             } else {
+                let counted = usize::from(connection.is_bursting());
+                connection.completed = connection.completed.wrapping_add(counted);
                 connection.requests -= 1;
                 connection.lasting -= usize::from(is_lasting);
             }

@@ -5,16 +5,25 @@
 //! and those divide a quarter of the budget. A client learns of a lower limit only after a round
 //! trip, so all connections divide that quarter too until they burst.
 //!
+//! A client sends its keepalives behind the bodies of its open calls, which takes long on a slow
+//! link. So a large share must also be *earned*, by completing calls quickly.
+//!
 //! The limit is only announced. A stream beyond it is accepted, and waits for memory as any other.
 
 use super::requests::REQUEST_BYTES;
 use super::{AccountId, Admission, Connection};
+use crate::time::{Duration, Instant};
 
 /// A connection bursts with this many brief requests.
 const BURST_REQUESTS: usize = 8;
 
 /// The smallest share. It is above [`BURST_REQUESTS`], so that a connection can earn a larger one.
 const SHARE_MIN: usize = 32;
+
+/// The share that a connection need not earn. Beyond it, it may open up to twice as many calls as
+/// it has completed in this period or in the previous one.
+const UNEARNED_SHARE_MAX: usize = 128;
+const EARNING_PERIOD: Duration = Duration::from_secs(1);
 
 /// A client that has filled a limit is at most this many announcements behind.
 const RECENT_LIMITS: usize = 8;
@@ -38,6 +47,9 @@ pub struct StreamLimit {
     /// The numbers of streams at which the client may have stopped because of an earlier limit.
     recent: [usize; RECENT_LIMITS],
     may_be_stuck: bool,
+    /// When the current period began, and the calls that had been completed by then.
+    period: (Instant, usize),
+    completed_in_last_period: usize,
 }
 
 impl StreamLimit {
@@ -51,11 +63,16 @@ impl StreamLimit {
         Self {
             connection,
             most,
-            announced: admission.share(connection).min(most),
+            announced: admission
+                .share(connection)
+                .min(UNEARNED_SHARE_MAX)
+                .min(most),
             is_acknowledged: true,
             is_settled: true,
             recent: [0; RECENT_LIMITS],
             may_be_stuck: false,
+            period: (Instant::default(), 0),
+            completed_in_last_period: 0,
         }
     }
 
@@ -77,9 +94,17 @@ impl StreamLimit {
     }
 
     /// Returns a new limit to announce.
-    pub fn poll<H: Clone, W>(&mut self, admission: &Admission<H, W>) -> Option<usize> {
+    pub fn poll<H: Clone, W>(
+        &mut self,
+        now: Instant,
+        admission: &Admission<H, W>,
+    ) -> Option<usize> {
         let connection = admission.connection(self.connection);
-        let (lasting, share) = (connection.lasting, admission.share(self.connection));
+        let earned = self.earned_share(now, connection);
+        let (lasting, share) = (
+            connection.lasting,
+            admission.share(self.connection).min(earned),
+        );
         if lasting >= self.announced {
             self.remember(lasting);
         }
@@ -87,7 +112,8 @@ impl StreamLimit {
         // Small changes are not worth a frame, except the last one up to the maximum.
         let is_due = wanted.abs_diff(self.announced) > share / 4
             || wanted == self.most && self.announced < wanted;
-        self.is_settled = !is_due && connection.requests < BURST_REQUESTS;
+        self.is_settled =
+            !is_due && connection.requests < BURST_REQUESTS && share <= UNEARNED_SHARE_MAX;
         self.may_be_stuck = lasting == connection.requests
             && (SHARE_MIN..self.announced).contains(&lasting)
             && self.recent.contains(&lasting)
@@ -111,6 +137,21 @@ impl StreamLimit {
     /// Leaves the share to other connections, because this one gets no new streams.
     pub fn retire<H: Clone, W>(self, admission: &mut Admission<H, W>) {
         admission.change_streams(self.connection, |it| it.has_share = false);
+    }
+
+    fn earned_share(&mut self, now: Instant, connection: &Connection) -> usize {
+        let (began, before) = self.period;
+        let mut completed = connection.completed.wrapping_sub(before);
+        if now.since(began) >= EARNING_PERIOD {
+            // Without polls, a period may have lasted for hours.
+            let is_recent = now.since(began) < 2 * EARNING_PERIOD;
+            self.completed_in_last_period =
+                core::mem::take(&mut completed) * usize::from(is_recent);
+            self.period = (now, connection.completed);
+        }
+        // A power of two changes rarely, and each change is announced.
+        let earned = completed.max(self.completed_in_last_period) + 1;
+        earned.next_power_of_two().max(UNEARNED_SHARE_MAX)
     }
 
     fn remember(&mut self, streams: usize) {
@@ -157,5 +198,32 @@ impl<H: Clone, W> Admission<H, W> {
         let streams = self.level(4) / (REQUEST_BYTES + self.stream_window());
         // The rounding keeps a changing number of connections from causing many announcements.
         (streams / connections.next_power_of_two()).max(SHARE_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_share_is_earned_by_completing_calls_and_lost_by_slowing_down() {
+        let mut now = Instant::default();
+        let mut admission = Admission::<(), ()>::new(4 << 30, Duration::ZERO);
+        let connection = admission.open_connection(now, &"client".into(), ());
+        admission.trust(connection, None);
+        let mut limit = StreamLimit::new(&mut admission, connection, 65_536);
+        for _ in 0..100 {
+            admission.open_request(connection, ());
+        }
+        for (calls_per_second, expected) in [(20, 128), (300, 512), (9_000, 3_855), (20, 128)] {
+            now = now + EARNING_PERIOD;
+            for _ in 0..calls_per_second {
+                let request = admission.open_request(connection, ());
+                admission.close(now, request);
+            }
+            limit.on_acknowledged();
+            limit.poll(now, &admission);
+            assert_eq!(limit.announced(), expected);
+        }
     }
 }

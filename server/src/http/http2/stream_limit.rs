@@ -51,7 +51,7 @@ impl Announcer {
         if socket.is_limit_acknowledged() {
             self.limit.on_acknowledged();
         }
-        if let Some(streams) = record.update(|core, _| self.limit.poll(core)) {
+        if let Some(streams) = record.update_now(|core, now, _| self.limit.poll(now, core)) {
             socket.limit_streams(streams);
             context.waker().wake_by_ref();
         }

@@ -121,7 +121,7 @@ impl Drill {
             .as_mut()
             .filter(|it| it.needs_poll(connection.open))
         {
-            limit.poll(&self.admission);
+            limit.poll(self.now, &self.admission);
         }
         match connection
             .limit
