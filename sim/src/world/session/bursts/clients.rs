@@ -77,6 +77,15 @@ impl Scenario {
                 clients,
             };
         }
+        if draw.one_in(5) {
+            // The writes arrive faster than they commit, and keep the write window full.
+            clients.push(Client::new(vec![Call::Put(1_000_000); 250], 10 * FAST, draw));
+            return Self {
+                budget_bytes: 2 << 30,
+                is_limit_fixed: false,
+                clients,
+            };
+        }
         for _ in 0..*draw.pick(&[1, 1, 2, 4]) {
             let (call, count, link_bytes) = *draw.pick(&[
                 (Call::Get(60_000), 1_500, FAST),

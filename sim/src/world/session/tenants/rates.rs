@@ -1,4 +1,4 @@
-//! Drives core's [`Rates`] as the server's `admission::Rules` does, and checks them (B14).
+//! Drives core's [`Rates`] as the runtime does, and checks them (B14).
 //!
 //! A rule's counters show what it has charged. Those charges must be for its own calls, and must
 //! stay within its rates. A call may wait only for a rule that has used up its burst.
@@ -55,6 +55,8 @@ struct Claim {
     client: usize,
     /// The other clients that have had a turn since its own client's last.
     passed_by: Vec<usize>,
+    /// Whether its client's other tenant has had a turn while it waited.
+    is_passed_by_partner: bool,
 }
 
 impl Bucket {
@@ -125,6 +127,7 @@ impl Limiter {
         let mut claim = Claim {
             client,
             passed_by: Vec::new(),
+            is_passed_by_partner: false,
             memory: WAITER_BYTES + usize::try_from(demand.bytes()).expect("a small request"),
             deadline: now + draw.duration_below(Duration::from_secs(4)),
             version: self.version,
@@ -229,6 +232,18 @@ impl Limiter {
                 &claim,
                 "overtakes an earlier one of its connection",
             )?;
+            if let Some(other) = self.claims.get_mut(&(tenant ^ 1))
+                && has_rule
+                && other.place.is_some()
+                && other.shares_queue(&claim)
+            {
+                let is_second = std::mem::replace(&mut other.is_passed_by_partner, true);
+                self.ensure(
+                    !is_second,
+                    &claim,
+                    "has two turns before another connection's one",
+                )?;
+            }
             let mut is_in_turn = true;
             // A client's turn may go to its other call, and then not show until a further rule's.
             let waiting = BTreeSet::from_iter(self.waiters().map(|(&tenant, _)| tenant));
