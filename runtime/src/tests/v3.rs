@@ -1,5 +1,6 @@
 //! v3 reads and watches that need history from disk.
 
+use quorate_core::replica::MemoryLimit;
 use quorate_core::store::v3::{
     HistoryPosition, HistoryQuery, KeyRange, KeyValue, Op, OpResult, Range, Reply, Request, Watch,
     WatchUpdate,
@@ -7,7 +8,7 @@ use quorate_core::store::v3::{
 use quorate_core::store::{Content, Put, When};
 
 use super::*;
-use crate::WatchStream;
+use crate::{Owner, WatchStream};
 
 /// A value that gets a slice, a checkpoint and a value file of its own.
 fn large(text: &str) -> String {
@@ -175,4 +176,42 @@ async fn past_revisions_are_read_and_watched_after_a_restart() {
         stream.next().await,
         Some((7, WatchUpdate::Ended(_)))
     ));
+}
+
+#[tokio::test]
+async fn a_large_read_waits_beyond_the_request_timeout_and_drops_an_outdated_snapshot() {
+    let directory = Scratch::new();
+    let options = Options {
+        request_timeout: Duration::from_secs(3),
+        ..Options::new(directory.path())
+    };
+    let longer = options.request_timeout + Duration::from_secs(1);
+    // At its smallest, the plan lets reads keep 8 MiB.
+    let extended = ExtendedOptions {
+        memory: Some(MemoryLimit::new(0, 0)),
+        ..ExtendedOptions::default()
+    };
+    let started = start_in(options, extended, DiskSpace::default().disk()).await;
+    let (node, _running) = started.expect("the member starts");
+    eventually("v3", async || node.v3_ready().await.ok()).await;
+    for number in 0..1_100 {
+        write(&node, &format!("/a/{number}"), "").await;
+    }
+    let writer = node.clone();
+    let reserve = move |_| async move {
+        for _ in 0..12 {
+            write(&writer, "/a/0", &"x".repeat(1 << 20)).await;
+        }
+        write(&writer, "/a/0", "last").await;
+        sleep(longer).await;
+        Some(())
+    };
+    let list = Request::Kv(Op::Range(KeyRange::new(b"/a/", b"/a0").into()));
+    let read = node.v3_reserving(|| (Owner::Root, reserve), list.into(), None);
+    let (response, _) = read.await.expect("no timeout");
+    let Reply::Kv(OpResult::Range { kvs, .. }) = response.reply else {
+        panic!("not a range")
+    };
+    assert_eq!((kvs.len(), &*kvs[0].value), (1_100, &b"last"[..]));
+    assert_eq!(response.header.revision, kvs[0].mod_revision);
 }

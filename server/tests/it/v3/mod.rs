@@ -3,6 +3,7 @@
 mod admin;
 mod admission;
 mod auth;
+mod bursts;
 mod codegen;
 mod compression;
 mod fairness;

@@ -1,0 +1,88 @@
+//! Tests that a burst of calls on one connection waits, and does not fail.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::raw_http2::Connection;
+use super::*;
+use crate::support::cluster::Cluster;
+use crate::support::http2::HEADERS;
+
+const SMALLEST_BUDGET: &str = "--client-memory-bytes=16MiB";
+
+/// Writes `count` keys that begin with "k".
+async fn fill(client: &GrpcClient, count: usize) {
+    for batch in 0..count / 100 {
+        let puts = (0..100).map(|number| put_op(&format!("k{batch}/{number}"), ""));
+        client.txn(txn_request(puts)).await.expect("a write");
+    }
+}
+
+#[tokio::test]
+async fn a_burst_beyond_the_budget_succeeds_beside_more_watches_than_the_share() {
+    let (_server, client) = start_with_client(&[SMALLEST_BUDGET]).await;
+    put(&client, "key", "").await;
+    let open = |_| Watches::open(&client, watch_request("watched", "", 0));
+    let watches = join_all((0..100).map(open)).await;
+    let value = "x".repeat(64 << 10);
+    join_all((0..500).map(|_| put(&client, "key", &value))).await;
+    put(&client, "watched", "").await;
+    for mut watch in watches {
+        assert_eq!(watch.next().await.expect("an event").events.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_stream_beyond_the_announced_limit_is_served() {
+    let member = Cluster::start(1, &[SMALLEST_BUDGET]).await;
+    let mut connection = Connection::open(member.addresses()[0]).await;
+    // These calls stay open, because they lack their bodies.
+    for stream in (3..201).step_by(2) {
+        connection
+            .send(&raw_http2::begin_call(stream, "KV/Put"))
+            .await;
+    }
+    connection
+        .call(201, "KV/Put", &put_request("key", "value"))
+        .await;
+    connection.wait_for(HEADERS, 201).await;
+    assert!(get(&connect(member.addresses()[0]), "key").await.is_some());
+}
+
+#[tokio::test]
+async fn writes_beyond_the_limit_on_uncommitted_bytes_wait_while_commits_pause() {
+    let cluster = Cluster::start(2, &["--election-timeout=5000"]).await;
+    let leader = cluster.leader().await;
+    let (client, value) = (connect(cluster.addresses()[leader]), "x".repeat(1_000_000));
+    cluster.pause(1 - leader).await;
+    let resume = async {
+        sleep(Duration::from_secs(2)).await;
+        cluster.resume(1 - leader);
+    };
+    let puts = join_all((0..80).map(|_| put(&client, "key", &value)));
+    tokio::join!(puts, resume);
+    assert_eq!(get(&client, "key").await.expect("the key").version, 80);
+}
+
+#[tokio::test]
+async fn costly_transactions_wait_for_each_other() {
+    let (_server, client) = start_with_client(&[]).await;
+    fill(&client, 5_000).await;
+    // Each compares 100,000 keys, and a member admits about a million at once.
+    let compare = pb::Compare {
+        key: bytes("k"),
+        range_end: bytes("l"),
+        result: pb::compare::CompareResult::Greater.into(),
+        target_union: Some(pb::compare::TargetUnion::Version(0)),
+        ..Default::default()
+    };
+    let request = pb::TxnRequest {
+        compare: vec![compare; 20],
+        ..txn_request([put_op("a", "")])
+    };
+    for response in join_all((0..60).map(|_| client.txn(request.clone()))).await {
+        assert!(response.expect("no refusal").succeeded);
+    }
+}
