@@ -388,6 +388,7 @@ impl Replica {
             Input::DirectoryReturned => self.rejoin(now),
             Input::CheckpointAwaitsSpace => self.schedule.on_awaiting_space(),
             Input::DiskPressure(is_short) => self.on_disk_pressure(is_short),
+            Input::PeerGone { peer } => self.raft.on_peer_gone(now, peer),
             Input::Unreachable { peer } => self.on_unreachable(peer),
             Input::PeersDown(peers) => self.on_peers_down(now, peers),
             Input::Corrupt(is_corrupt) => self.on_corrupt(now, is_corrupt),
@@ -466,6 +467,9 @@ impl Replica {
             }
             if let Some(output) = self.watches.poll(&self.store) {
                 return Some(self.watch_output(now, output));
+            }
+            if !self.raft.is_leader() && self.forwards.len() + self.rounds.len() > 0 {
+                self.raft.expect_leader(now);
             }
             return self.checkpoint_if_due(now).or_else(|| self.trim_log());
         }

@@ -19,6 +19,7 @@ impl Raft {
         assert!(!self.is_leader(), "a leader has no election timeout");
         self.arm_election(now);
         if self.is_promotable() {
+            self.repeat_if_hurrying(now);
             self.pre_campaign(now);
         } else {
             self.become_follower(now, self.hard_state.term);
@@ -37,13 +38,16 @@ impl Raft {
         self.count_pre_votes(now);
     }
 
-    /// Tells `from` whether it would get this member's vote in `term`. This is not binding and
-    /// changes no state.
+    /// Tells `from` whether it would get this member's vote in `term`. This is not binding, and
+    /// changes nothing on disk.
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: NodeId, term: Term, last: LogId) {
         if term > self.hard_state.term && self.has_active_leader(now) {
-            return;
+            return self.check_leader();
         }
         let granted = term > self.hard_state.term && self.would_vote(last);
+        if granted {
+            self.yield_if_hurrying(now, from, last);
+        }
         // A refusal carries this member's term, so that a peer with an older term catches up.
         let term = if granted { term } else { self.hard_state.term };
         self.send_when_durable(from, term, MessageBody::PreVoteReply { granted });
@@ -209,6 +213,8 @@ impl Raft {
                 let persisted = self.durability.persisted();
                 let following = Following::new(leader, now, self.committed, persisted);
                 self.role = RoleState::Follower(Some(following));
+                self.clear_suspicion();
+                self.on_sign_of_life(now, leader);
             }
         }
         self.last_contact = Some(now);
@@ -382,6 +388,7 @@ impl Raft {
         assert!(hard_state.term > self.hard_state.term, "terms only rise");
         self.hard_state = hard_state;
         self.durability.drop_messages();
+        self.clear_suspicion();
     }
 
     fn request_votes(&mut self, term: Term, request: &MessageBody) {

@@ -85,6 +85,11 @@
 //! A member that cannot apply or checkpoint fast enough stops its log from growing (`throttle`).
 //! Writes also slow down while they outrun a peer that catches up from a snapshot (`catch_up`).
 //!
+//! ## Early failover
+//!
+//! If the driver finds that the leader's process is gone, its followers elect another within a few
+//! round trips. See `failover`.
+//!
 //! ## Leadership transfer
 //!
 //! To *hand over*, the leader refuses proposals until the target has the whole log, and then tells
@@ -107,6 +112,7 @@ mod catch_up;
 mod clock;
 mod durability;
 mod election;
+mod failover;
 mod follower_commit;
 mod health;
 mod heartbeat;
@@ -193,6 +199,7 @@ pub struct Raft {
     configurations: Configurations,
     durability: Durability,
     timers: Timers,
+    suspicion: failover::Suspicion,
     round_trips: RoundTrips,
     anchor: Anchor,
     /// Cluster time stops here until more entries are applied.
@@ -249,6 +256,7 @@ impl Raft {
             if self.timers.expire(timer, now) {
                 match timer {
                     Timer::CheckQuorum => self.on_check_quorum(now),
+                    Timer::Leader => self.on_leader_timer(now),
                     Timer::Election => self.on_election_timeout(now),
                     Timer::Heartbeat => self.on_heartbeat_timer(now),
                     Timer::Transfer => self.on_transfer_timeout(now),
@@ -268,6 +276,16 @@ impl Raft {
         }
         self.record_peer_term(from, &message);
         let Message { term, body, .. } = message;
+        // A former leader that has restarted campaigns, and grants pre-votes.
+        let is_for_campaign = matches!(
+            body,
+            MessageBody::PreVote { .. }
+                | MessageBody::PreVoteReply { granted: true }
+                | MessageBody::Vote { .. }
+        );
+        if term == self.hard_state.term && !is_for_campaign {
+            self.on_sign_of_life(now, from);
+        }
         match body {
             // These two carry a proposed term, which must not change ours (thesis §9.6).
             MessageBody::PreVote { last } => self.on_pre_vote(now, from, term, last),

@@ -90,7 +90,7 @@ impl RoundTrips {
         Window::new(self.to(peer), limits)
     }
 
-    fn to(&self, peer: NodeId) -> Duration {
+    pub(super) fn to(&self, peer: NodeId) -> Duration {
         self.0.get(&peer).copied().unwrap_or_default()
     }
 }

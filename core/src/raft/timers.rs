@@ -8,6 +8,8 @@ pub(super) enum Timer {
     /// The leader must have heard from a quorum by now (thesis §6.2). It is handled first, so that
     /// a leader that was paused steps down before it sends anything.
     CheckQuorum,
+    /// The leader is overdue, or has not answered a probe: see `failover`.
+    Leader,
     Election,
     Heartbeat,
     /// A leadership transfer timed out, or the next attempt is due (thesis §3.10).
@@ -17,8 +19,9 @@ pub(super) enum Timer {
 }
 
 impl Timer {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 7] = [
         Self::CheckQuorum,
+        Self::Leader,
         Self::Election,
         Self::Heartbeat,
         Self::Transfer,

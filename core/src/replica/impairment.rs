@@ -303,6 +303,8 @@ impl Replica {
         let (raft, fitness) = (&self.raft, &mut self.fitness);
         let has_had_leader = raft.age(now).is_some();
         let units = if has_had_leader { 1 } else { STARTUP_UNITS };
+        // The others may have no hint, and still wait for their timeouts.
+        let units = units + u32::from(raft.is_hurrying(now));
         let expected = *fitness.leader_expected.get_or_insert(now + unit * units);
         if now < expected {
             // This may be an ordinary election, so keep the current state until the wait ends.

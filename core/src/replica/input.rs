@@ -309,6 +309,13 @@ pub enum Input {
     /// write in flight, if any, is still completed.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DirectoryReturned,
+    /// There is evidence that the process of a peer has ended: see
+    /// [`Replica::take_leader_check`](super::Replica::take_leader_check). It is safe if false.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    PeerGone {
+        /// The peer.
+        peer: NodeId,
+    },
 }
 
 impl Input {

@@ -172,6 +172,11 @@ impl Driver {
             self.replica.handle_input(now, Input::Cancel { request });
         }
         self.has_outputs = self.handle_outputs(now);
+        if let Some(leader) = self.replica.take_leader_check()
+            && let Some(transport) = self.peers.transport()
+        {
+            transport.check_process(leader);
+        }
         self.streams.deliver(now);
         self.check_membership();
         self.record_hash();
@@ -405,6 +410,7 @@ impl Driver {
                 self.replica
                     .handle_input(now, Input::RoundTrip { peer, time });
             }
+            Arrival::Gone { peer } => self.replica.handle_input(now, Input::PeerGone { peer }),
             Arrival::Removed => self.replica.handle_input(now, Input::Removed),
             Arrival::Join { joiner, reply } => self.on_join(now, joiner, reply),
             // A late reply to a join request: this member has already joined through another one.

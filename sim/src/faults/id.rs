@@ -86,6 +86,10 @@ faults! {
         runs: 45 gap: 0 disturbs: false,
     P13 "members have leader priorities"
         runs: 60 gap: 0 disturbs: false,
+    P14 "followers get a hint that their leader's process has ended: soon, late or never"
+        runs: 70 gap: 0 disturbs: false,
+    P15 "one follower, or every one, gets that hint although it may be false"
+        runs: 40 gap: 3 disturbs: true,
 }
 
 pub(crate) const COUNT: usize = KINDS + ADDED.len();
@@ -96,6 +100,8 @@ impl FaultId {
     pub(crate) const QUICK_CANCEL: Self = Self::K10;
     pub(crate) const TENANTS: Self = Self::K11;
     pub(crate) const PRIORITIES: Self = Self::P13;
+    pub(crate) const HINTS: Self = Self::P14;
+    pub(crate) const FALSE_HINTS: Self = Self::P15;
     pub(crate) const BACKUP: Self = Self::O1;
     pub(crate) const SMALL_VOLUME: Self = Self::D16;
     pub(crate) const FAILING_FILES: Self = Self::D17;

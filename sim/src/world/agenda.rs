@@ -1,6 +1,7 @@
 //! The event queue. It holds [`Event`]s, and the kinds that this released enum cannot gain.
 
 use super::deferred::{Backup, DeferredReply};
+use super::hints::Hint;
 use super::queue::{Queue, Ranked};
 use super::session::SessionEvent;
 use super::storage::StorageEvent;
@@ -18,6 +19,7 @@ pub(crate) enum Scheduled {
     },
     Evaluate(Box<DeferredReply>),
     Restore(Box<Backup>),
+    Hint(Hint),
     Session(SessionEvent),
     Storage(StorageEvent),
 }
@@ -36,6 +38,7 @@ impl Ranked for Scheduled {
             Self::Inject { fault, .. } => (128, u8::try_from(fault.index()).unwrap_or(u8::MAX)),
             Self::Evaluate(_) => (129, 0),
             Self::Restore(_) => (130, 0),
+            Self::Hint(_) => (131, 0),
             Self::Session(_) => (140, 0),
             Self::Storage(_) => (141, 0),
         }

@@ -55,6 +55,7 @@ impl Simulation {
                 node_index,
                 &mut draw,
             ),
+            FaultId::FALSE_HINTS => self.inject_false_hints(node_index, &mut draw),
             FaultId::FAILING_FILES => {
                 self.storages
                     .fail_files(&self.ctx, &self.nodes, node_index, &mut draw);

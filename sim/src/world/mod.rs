@@ -18,6 +18,7 @@ mod dispatch;
 mod drills;
 mod driver;
 pub mod heal;
+mod hints;
 mod host;
 mod inject;
 mod injector;
@@ -327,6 +328,7 @@ impl Simulation {
                 node_index,
             } => return self.inject_added(fault, count, node_index),
             Scheduled::Evaluate(deferred) => return self.evaluate(*deferred),
+            Scheduled::Hint(hint) => return self.deliver_hint(hint),
             Scheduled::Session(event) => return self.on_session_event(event),
             Scheduled::Storage(event) => return self.on_storage_event(event),
             Scheduled::Restore(backup) => return backup.restore(&mut self.checks),

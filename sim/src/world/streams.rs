@@ -13,6 +13,7 @@ pub(super) const FULL_DISK_DOWNTIME: u64 = 1 << 40;
 pub(super) const CRASH_IN_SNAPSHOT_WRITE: u64 = 1 << 41;
 pub(super) const CRASH_IN_REPAIR: u64 = 1 << 42;
 pub(super) const KILL_DOWNTIME: u64 = 1 << 43;
+pub(super) const HINT: u64 = 1 << 44;
 
 // With `Purpose::DiskLatency`.
 pub(super) const SYNC_ERROR: u64 = 1 << 32;

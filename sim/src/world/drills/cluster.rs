@@ -1,5 +1,5 @@
-//! A cluster for the drills: three members on a healthy network, whose disk jobs succeed after a
-//! fixed time. Each step takes time in proportion to the replica's `work_done`.
+//! A cluster for the drills: members on a healthy network, whose disk jobs succeed after a fixed
+//! time. Each step takes time in proportion to the replica's `work_done`.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -64,12 +64,21 @@ impl Cluster {
     }
 
     pub(super) fn with_config(draw: &mut Draw, round_trip: Duration, config: Config) -> Self {
+        Self::with_members(draw, round_trip, config, MEMBERS)
+    }
+
+    pub(super) fn with_members(
+        draw: &mut Draw,
+        round_trip: Duration,
+        config: Config,
+        members: usize,
+    ) -> Self {
         let config = Config {
             watch_scan_max: 16,
             expiry_batch_max: 4,
             ..config
         };
-        let (record, now) = (bootstrap_record(MEMBERS), Instant::default());
+        let (record, now) = (bootstrap_record(members), Instant::default());
         let members = record.nodes().map(|(node, _)| {
             let recovered = RecoveredState {
                 birth: record.clone(),
@@ -125,6 +134,11 @@ impl Cluster {
         inbox.insert((arrival, self.inputs), input);
     }
 
+    /// Keeps a member from running for so long. Its inputs wait.
+    pub(super) fn freeze(&mut self, member: usize, duration: Duration) {
+        self.members[member].busy_until = self.now + duration;
+    }
+
     /// Runs the next step of any member. Returns the member, and its outputs for clients.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the rest go to clients")]
     pub(super) fn step(&mut self) -> Result<(usize, Vec<Output>), Violation> {
@@ -153,7 +167,7 @@ impl Cluster {
                     self.deliver(index, end, Input::Purged { index: at });
                 }
                 Output::Send { to, message } => {
-                    let to = (0..MEMBERS).find(|&it| self.id(it) == to);
+                    let to = (0..self.members.len()).find(|&it| self.id(it) == to);
                     let to = to.expect("members send to members");
                     self.deliver(
                         to,
@@ -184,7 +198,7 @@ impl Cluster {
 
     pub(super) fn leader(&self) -> Option<usize> {
         let raft = |member: &usize| self.members[*member].replica.raft();
-        let leaders = (0..MEMBERS).filter(|it| raft(it).is_leader());
+        let leaders = (0..self.members.len()).filter(|it| raft(it).is_leader());
         leaders.max_by_key(|it| raft(it).hard_state().term)
     }
 

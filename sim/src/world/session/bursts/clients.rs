@@ -79,7 +79,11 @@ impl Scenario {
         }
         if draw.one_in(5) {
             // The writes arrive faster than they commit, and keep the write window full.
-            clients.push(Client::new(vec![Call::Put(1_000_000); 250], 10 * FAST, draw));
+            clients.push(Client::new(
+                vec![Call::Put(1_000_000); 250],
+                10 * FAST,
+                draw,
+            ));
             return Self {
                 budget_bytes: 2 << 30,
                 is_limit_fixed: false,
