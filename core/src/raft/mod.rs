@@ -263,6 +263,7 @@ impl Raft {
                     Timer::Seal => self.seal_due = true,
                     // The timer only wakes the driver. The next poll sends the append that is due.
                     Timer::Pipeline => {}
+                    Timer::ReadRound => self.ask_all_for_reads(),
                 }
             }
         }
@@ -664,7 +665,7 @@ impl Raft {
     }
 
     fn poll_message(&mut self, now: Instant) -> Option<(NodeId, Message)> {
-        self.maybe_begin_round();
+        self.maybe_begin_round(now);
         self.maybe_announce_synced();
         if let Some((to, term, body)) = self.durability.pop_ready_message(self.hard_state) {
             return Some((to, self.message(to, term, body)));

@@ -50,6 +50,8 @@ pub(super) struct Progress {
     /// The latest read round that it has acknowledged (thesis §6.4).
     round: u64,
     sent_round: u64,
+    /// Whether a new read round is a reason to send it a message. Every message carries the round.
+    pub(super) is_asked_for_reads: bool,
     sent_committed: Index,
     append_due: bool,
     heartbeat_due: bool,
@@ -114,6 +116,7 @@ impl Progress {
             last_contact,
             round: 0,
             sent_round: 0,
+            is_asked_for_reads: true,
             sent_committed: Index::ZERO,
             append_due: false,
             heartbeat_due: false,
@@ -208,6 +211,8 @@ impl Progress {
         self.install_heartbeats = self.install_heartbeats.saturating_sub(1);
         self.append_due = true;
         self.heartbeat_due = true;
+        // It may have become faster than those that are asked.
+        self.is_asked_for_reads = true;
     }
 
     /// Whether to send a `Heartbeat` message. An empty append usually serves as the heartbeat, but
@@ -218,13 +223,17 @@ impl Progress {
             State::Replicate => !self.in_flight.is_empty(),
             State::Snapshot(_) => false,
         };
-        let must_overtake_batch = is_busy && (self.heartbeat_due || self.sent_round < round);
+        let must_overtake_batch = is_busy && (self.heartbeat_due || self.is_round_due(round));
         // While disks are full, each heartbeat renews the peer's alarm, and its reply tells the
         // leader whether the peer has space again.
         let must_refresh_disk_state = self.heartbeat_due && (quorum_full || self.health.disk_full);
         let has_alarm_changed = self.sent_quorum_full != quorum_full;
         let must_report_trim = self.heartbeat_due && self.sent_trimmed < trimmed;
         must_overtake_batch || must_refresh_disk_state || has_alarm_changed || must_report_trim
+    }
+
+    const fn is_round_due(&self, round: u64) -> bool {
+        self.is_asked_for_reads && self.sent_round < round
     }
 
     pub(super) fn on_heartbeat_sent(&mut self, round: u64, quorum_full: bool, trimmed: Index) {
@@ -322,7 +331,7 @@ impl Progress {
 
     /// The append that is due, if any. `has_slot` is whether the [`slot`](Self::slot) has come.
     pub(super) fn due(&self, last: Index, round: u64, has_slot: bool) -> Option<Due> {
-        let is_requested = self.append_due || self.sent_round < round;
+        let is_requested = self.append_due || self.is_round_due(round);
         match self.state {
             State::Probe { sent: false } => Some(Due::Entries),
             State::Replicate if has_slot && self.next <= last => Some(Due::Entries),

@@ -1,5 +1,8 @@
 //! ReadIndex (thesis §6.4): a read is served at the commit index from when it arrived, once the
 //! leader has confirmed its leadership. `follower_commit` can raise that index.
+//!
+//! If the peers are near, a round goes only to those that completed the previous one, and to the
+//! others once it is late. Distant peers are all asked, since a second attempt would take long.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -8,7 +11,13 @@ use core::mem;
 use crate::ids::{Index, NodeId, RequestId};
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
+use crate::raft::timers::Timer;
 use crate::raft::{MessageBody, Raft, RaftOutput, quorum};
+use crate::time::{Duration, Instant};
+
+/// After this time, a round goes to all peers. It is four round trips to the most distant peer that
+/// counts as near.
+const ROUND_PATIENCE: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadOrigin {
@@ -107,7 +116,7 @@ impl Reads {
 impl Raft {
     /// Starts a round for the waiting reads. The leader must first commit an entry of its own term,
     /// because its commit index may be stale until then (thesis §6.4, step 1).
-    pub(super) fn maybe_begin_round(&mut self) {
+    pub(super) fn maybe_begin_round(&mut self, now: Instant) {
         if !matches!(&self.role, RoleState::Leader(it) if !it.reads.waiting.is_empty()) {
             return;
         }
@@ -117,7 +126,24 @@ impl Raft {
             && may_begin
             && leadership.reads.maybe_begin(index, depth)
         {
+            if depth > 1 {
+                self.ask_all_for_reads();
+            } else if leadership
+                .progress
+                .values()
+                .any(|it| !it.is_asked_for_reads)
+            {
+                self.timers.set(Timer::ReadRound, now + ROUND_PATIENCE);
+            }
             self.maybe_finish_round();
+        }
+    }
+
+    pub(super) fn ask_all_for_reads(&mut self) {
+        if let RoleState::Leader(leadership) = &mut self.role {
+            for progress in leadership.progress.values_mut() {
+                progress.is_asked_for_reads = true;
+            }
         }
     }
 
@@ -136,6 +162,12 @@ impl Raft {
             leadership.progress.get(&node).map_or(0, Progress::round)
         });
         let rounds: Vec<_> = core::iter::from_fn(|| leadership.reads.finish(through)).collect();
+        if !leadership.reads.has_round_in_flight() {
+            self.timers.clear(Timer::ReadRound);
+            for progress in leadership.progress.values_mut() {
+                progress.is_asked_for_reads = progress.round() >= newest;
+            }
+        }
         for round in rounds {
             self.respond_to_round(round);
         }

@@ -16,10 +16,12 @@ pub(super) enum Timer {
     Transfer,
     Seal,
     Pipeline,
+    /// The peers that were asked have not confirmed the read round.
+    ReadRound,
 }
 
 impl Timer {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::CheckQuorum,
         Self::Leader,
         Self::Election,
@@ -27,6 +29,7 @@ impl Timer {
         Self::Transfer,
         Self::Seal,
         Self::Pipeline,
+        Self::ReadRound,
     ];
 }
 
