@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::LenientAuthority;
 use super::windows;
-use crate::admission::{Action, Limit, lock};
+use crate::admission::{Action, Charge, Limit, lock};
 use crate::http::handle::Connection;
 use crate::http::meter::MeteredStream;
 
@@ -57,7 +57,11 @@ const SETTINGS_PERIOD: Duration = Duration::from_secs(4);
 /// The most output that is collected for one write. Beyond it, h2 waits for the socket.
 const BATCH_BYTES_MAX: usize = 32 << 10;
 
-/// Larger writes, such as a full DATA frame, are not worth copying.
+/// The same while memory is plentiful, for a connection with a login. Copying a full DATA frame
+/// costs less than a write of its own.
+const LARGE_BATCH_BYTES_MAX: usize = 128 << 10;
+
+/// Otherwise, larger writes are not copied.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// A stream that may be used only within [`Self::turn`]. Only the connection's task locks it.
@@ -74,6 +78,8 @@ struct State<S> {
     settings: (usize, Instant),
     /// Output that `stream` has not taken yet. An idle connection holds no buffer.
     batch: Vec<u8>,
+    /// For what a large batch keeps beyond `BATCH_BYTES_MAX` while the socket is full.
+    batch_charge: Charge,
     has_written: bool,
     /// The limit on streams for the first output, unless it is that of h2.
     first_streams: Option<u32>,
@@ -107,6 +113,7 @@ impl<S> PacedStream<S> {
             decoded_requests: 0,
             settings: (0, Instant::now()),
             batch: Vec::new(),
+            batch_charge: connection.record().charge(0),
             has_written: false,
             first_streams: None,
         })))
@@ -149,6 +156,8 @@ impl<S: AsyncWrite + Unpin> PacedStream<S> {
         let polled = poll(context);
         let mut state = lock(&self.0);
         let flushed = state.poll_flush(context);
+        let kept_bytes = state.batch.capacity().saturating_sub(BATCH_BYTES_MAX);
+        state.batch_charge.resize(kept_bytes);
         let unanswered = &state.connection.0.unanswered_frames;
         if flushed.is_ready() {
             unanswered.store(0, Relaxed);
@@ -248,16 +257,27 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
     ) -> Poll<io::Result<usize>> {
         let mut state = lock(&self.0);
         let length: usize = slices.iter().map(|it| it.len()).sum();
-        let is_large = length > COPIED_BYTES_MAX;
-        if is_large || state.batch.len() + length > BATCH_BYTES_MAX {
+        let record = state.connection.record();
+        let (copied_max, batch_max) = if record.budget().is_plentiful() && !record.is_guest() {
+            (LARGE_BATCH_BYTES_MAX / 2, LARGE_BATCH_BYTES_MAX)
+        } else {
+            (COPIED_BYTES_MAX, BATCH_BYTES_MAX)
+        };
+        let is_large = length > copied_max;
+        if is_large || state.batch.len() + length > batch_max {
             ready!(state.poll_write_batch(context))?;
         }
         if is_large {
             return Pin::new(&mut state.stream.stream).poll_write_vectored(context, slices);
         }
-        // `BATCH_BYTES_MAX` is a power of two too, so the capacity never exceeds it.
+        // `batch_max` is a power of two too, so the capacity never exceeds it.
         let batch = &mut state.batch;
-        batch.reserve_exact((batch.len() + length).next_power_of_two() - batch.len());
+        let capacity = if length > COPIED_BYTES_MAX {
+            batch_max
+        } else {
+            (batch.len() + length).next_power_of_two()
+        };
+        batch.reserve_exact(capacity - batch.len());
         for slice in slices {
             batch.extend_from_slice(slice);
         }
