@@ -7,6 +7,7 @@ use std::fs::{self, DirBuilder};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
+use std::sync::OnceLock;
 use std::time::SystemTime;
 
 pub use operations::{oldest_operation, timed};
@@ -43,7 +44,10 @@ impl FileSystem for Os {
             .truncate(mode == Mode::Truncate)
             .create_new(mode == Mode::CreateNew)
             .mode(OWNER_ONLY);
-        Ok(Box::new(OsFile(timed(|| options.open(path))?)))
+        Ok(Box::new(OsFile {
+            file: timed(|| options.open(path))?,
+            identity: OnceLock::new(),
+        }))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
@@ -134,27 +138,31 @@ impl FileSystem for Os {
 }
 
 #[derive(Debug)]
-struct OsFile(fs::File);
+struct OsFile {
+    file: fs::File,
+    /// Its device and inode, which are compared after each sync of the log.
+    identity: OnceLock<(u64, u64)>,
+}
 
 impl File for OsFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        timed(|| self.0.read_exact_at(buffer, offset))
+        timed(|| self.file.read_exact_at(buffer, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        timed(|| self.0.write_all_at(bytes, offset))
+        timed(|| self.file.write_all_at(bytes, offset))
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        timed(|| self.0.write_all(bytes))
+        timed(|| self.file.write_all(bytes))
     }
 
     fn length(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn set_length(&self, bytes: u64) -> io::Result<()> {
-        timed(|| self.0.set_len(bytes))
+        timed(|| self.file.set_len(bytes))
     }
 
     #[cfg(target_os = "linux")]
@@ -162,7 +170,7 @@ impl File for OsFile {
         use rustix::fs::{FallocateFlags, fallocate};
         use rustix::io::Errno;
 
-        match timed(|| fallocate(&self.0, FallocateFlags::empty(), 0, bytes)) {
+        match timed(|| fallocate(&self.file, FallocateFlags::empty(), 0, bytes)) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Err(io::ErrorKind::Unsupported.into()),
             result => Ok(result?),
         }
@@ -174,20 +182,26 @@ impl File for OsFile {
     }
 
     fn set_modified(&self, time: SystemTime) -> io::Result<()> {
-        self.0.set_modified(time)
+        self.file.set_modified(time)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        timed(|| self.0.sync_data())
+        timed(|| self.file.sync_data())
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        timed(|| self.0.sync_all())
+        timed(|| self.file.sync_all())
     }
 
     fn is_at(&self, path: &Path) -> io::Result<bool> {
-        let (own, found) = (self.0.metadata()?, timed(|| fs::metadata(path))?);
-        Ok((own.dev(), own.ino()) == (found.dev(), found.ino()))
+        let identity = |it: fs::Metadata| (it.dev(), it.ino());
+        let found = identity(timed(|| fs::metadata(path))?);
+        if self.identity.get() == Some(&found) {
+            return Ok(true);
+        }
+        let own = identity(self.file.metadata()?);
+        let _ = self.identity.set(own);
+        Ok(own == found)
     }
 
     #[cfg(target_os = "linux")]
@@ -198,7 +212,12 @@ impl File for OsFile {
             range.start - range.start % FOLIO_BYTES..range.end.next_multiple_of(FOLIO_BYTES);
         let length = std::num::NonZeroU64::new(range.end - range.start);
         // After a failure, the cached copy is read.
-        let _ = rustix::fs::fadvise(&self.0, range.start, length, rustix::fs::Advice::DontNeed);
+        let _ = rustix::fs::fadvise(
+            &self.file,
+            range.start,
+            length,
+            rustix::fs::Advice::DontNeed,
+        );
         self.prefetch(range);
     }
 
@@ -206,12 +225,17 @@ impl File for OsFile {
     fn prefetch(&self, range: std::ops::Range<u64>) {
         let length = std::num::NonZeroU64::new(range.end - range.start);
         // A failure only costs time.
-        let _ = rustix::fs::fadvise(&self.0, range.start, length, rustix::fs::Advice::WillNeed);
+        let _ = rustix::fs::fadvise(
+            &self.file,
+            range.start,
+            length,
+            rustix::fs::Advice::WillNeed,
+        );
     }
 
     #[cfg(target_os = "linux")]
     fn evict_from_cache(&self) {
         // A failure only costs time.
-        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
     }
 }
