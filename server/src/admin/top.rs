@@ -93,6 +93,7 @@ pub(super) async fn report(
     let view = app.node.view().await.ok()?;
     let limits = limits::visible(app, &permit, |_| true).await;
     let (activity, node) = (Arc::clone(&app.process.activity), app.node.clone());
+    activity.leases.refresh(&node).await;
     let document = app.node.offload(owner, move || {
         if let Some(budget) = budget {
             budget.collect_activity(node.v3_header().revision);

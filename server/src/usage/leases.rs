@@ -2,21 +2,25 @@
 //!
 //! A lease has no owner in the replicated state, so a member remembers the client whose grant or
 //! keepalive it served last. That lease may then expire, or be revoked or renewed through another
-//! member. A periodic *sweep* finds all three in the store: the lease is gone, or its deadline has
-//! moved. The first sweep only learns the deadline, so a renewal at another member before then is
-//! missed, and both members count the lease until its next renewal.
+//! member. A lookup finds all three in the store: the lease is gone, or its deadline has moved. The
+//! first lookup only learns the deadline, so a renewal at another member before then is missed, and
+//! both members count the lease until its next renewal.
+//!
+//! A *sweep* makes that first lookup soon after a grant or renewal. For each new lease it also
+//! looks up two old ones, so that dead ones do not pile up. All are looked up only for a report.
 //!
 //! If the leases do not fit, a random half of their IDs is left out, and each other counts twice.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::mem::replace;
+use std::mem::{replace, take};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_core::ClusterTime;
 use quorate_core::store::v3::{Reply, Request};
 use quorate_core::store::{HistoryLost, Store};
-use quorate_core::{ClusterTime, RequestError};
 use quorate_runtime::Node;
 use tokio::time::sleep;
 
@@ -39,6 +43,11 @@ struct Holders {
     /// One lease in 2 to the power of this is remembered.
     halvings: u32,
     hasher: RandomState,
+    /// The leases that await their first lookup, and how many of them are new.
+    unswept: Vec<i64>,
+    new_leases: usize,
+    /// The last old lease that a sweep has looked up.
+    cursor: i64,
     has_sweeper: bool,
 }
 
@@ -75,23 +84,32 @@ impl LeaseHolders {
         counts
     }
 
-    /// Runs until no lease is left, or the member stops.
+    /// Drops the leases that have ended, or have been renewed elsewhere.
+    pub(crate) async fn refresh(&self, node: &Node) {
+        let ids = Vec::from_iter(lock(&self.0).by_lease.keys().copied());
+        self.look_up(node, &ids).await;
+    }
+
+    /// Runs until an interval has passed without a grant or renewal.
     async fn sweep(self: Arc<Self>, node: Node) {
         loop {
             sleep(SWEEP_INTERVAL).await;
             let Some(ids) = lock(&self.0).begin_sweep() else {
                 return;
             };
-            for batch in ids.chunks(SWEEP_BATCH) {
-                let (batch, started) = (batch.to_vec(), Instant::now());
-                let read = move |store: &Store| deadlines(store, &batch);
-                match node.inspect_store(read).await {
-                    Ok(deadlines) => lock(&self.0).update(&deadlines, started),
-                    Err(RequestError::Stopping) => return,
-                    // The member is overloaded, and the next sweep tries again.
-                    Err(_) => break,
-                }
-            }
+            self.look_up(&node, &ids).await;
+        }
+    }
+
+    async fn look_up(&self, node: &Node, ids: &[i64]) {
+        for batch in ids.chunks(SWEEP_BATCH) {
+            let (batch, started) = (batch.to_vec(), Instant::now());
+            let read = move |store: &Store| deadlines(store, &batch);
+            // If the member is overloaded, the next report looks them up.
+            let Ok(deadlines) = node.inspect_store(read).await else {
+                return;
+            };
+            lock(&self.0).update(&deadlines, started);
         }
     }
 }
@@ -107,7 +125,11 @@ impl Holders {
                     renewed_at: now,
                     deadline: None,
                 };
-                self.by_lease.insert(id, holder);
+                let old = self.by_lease.insert(id, holder);
+                self.new_leases += usize::from(old.is_none());
+                if old.is_none_or(|it| it.deadline.is_some()) {
+                    self.unswept.push(id);
+                }
             }
             while self.by_lease.len() > LEASES_MAX {
                 self.halvings += 1;
@@ -115,6 +137,7 @@ impl Holders {
                     holder.halvings = holder.halvings.max(self.halvings);
                     passes(&self.hasher, id) >= self.halvings
                 });
+                self.unswept.retain(|id| self.by_lease.contains_key(id));
             }
         }
     }
@@ -122,26 +145,41 @@ impl Holders {
     /// Returns the leases to look up. If there are none, the sweeper must end.
     #[inline(never)] // `benches/instructions.py` finds periodic work by name.
     fn begin_sweep(&mut self) -> Option<Vec<i64>> {
-        if self.by_lease.is_empty() {
-            *self = Self::default();
-            return None;
-        }
         if self.by_lease.len() < LEASES_MAX / 4 {
             self.halvings = self.halvings.saturating_sub(1);
         }
-        Some(self.by_lease.keys().copied().collect())
+        if self.unswept.is_empty() {
+            self.has_sweeper = false;
+            return None;
+        }
+        let mut ids = take(&mut self.unswept);
+        let later = self.by_lease.range((Excluded(self.cursor), Unbounded));
+        let old = later.chain(self.by_lease.range(..=self.cursor));
+        for (&id, _) in old.take(2 * take(&mut self.new_leases)) {
+            ids.push(id);
+            self.cursor = id;
+        }
+        ids.sort_unstable();
+        ids.dedup();
+        ids.retain(|id| self.by_lease.contains_key(id));
+        Some(ids)
     }
 
     /// Takes the deadlines from a read of the store, which may lack renewals since it `started`.
     #[inline(never)] // `benches/instructions.py` finds periodic work by name.
     fn update(&mut self, deadlines: &[(i64, Option<u64>)], started: Instant) {
         for (id, deadline) in deadlines {
-            if let Some(holder) = self.by_lease.get_mut(id)
-                && holder.renewed_at < started
-                && deadline.is_none_or(|it| holder.deadline.get_or_insert(it).abs_diff(it) > 1)
-            {
+            let Some(holder) = self.by_lease.get_mut(id) else {
+                continue;
+            };
+            if holder.renewed_at >= started {
+                self.unswept.push(*id);
+            } else if deadline.is_none_or(|it| holder.deadline.get_or_insert(it).abs_diff(it) > 1) {
                 self.by_lease.remove(id);
             }
+        }
+        if self.by_lease.is_empty() {
+            self.halvings = 0;
         }
     }
 }
@@ -192,6 +230,9 @@ mod tests {
         holders.update(&deadlines, at(10));
         assert_eq!(holders.begin_sweep(), Some(vec![1, 4, 5]));
         assert_eq!(holders.by_lease[&4].client, client("b"));
+        holders.add(&client("b"), [4], at(12));
+        assert_eq!(holders.begin_sweep(), Some(vec![4]));
+        assert_eq!(holders.begin_sweep(), None);
     }
 
     #[test]
