@@ -9,6 +9,8 @@ mod chart;
 mod contender;
 mod events;
 #[cfg(target_os = "linux")]
+mod failover;
+#[cfg(target_os = "linux")]
 mod headline;
 mod keepalives;
 mod kubernetes;
@@ -45,10 +47,10 @@ fn main() -> io::Result<ExitCode> {
     // A copy that `network::isolate` has started runs only the section that the variable names.
     #[cfg(target_os = "linux")]
     if let Ok(name) = std::env::var(network::ISOLATED) {
-        let measure = if name == "headline" {
-            headline::run
-        } else {
-            network::run
+        let measure = match name.as_str() {
+            "headline" => headline::run,
+            "failover" => failover::run,
+            _ => network::run,
         };
         let result = page::update(&settings, &name, || measure(&settings));
         return result.map(|()| ExitCode::SUCCESS);
@@ -80,7 +82,7 @@ fn main() -> io::Result<ExitCode> {
 fn update(section: Section, name: &str, settings: &Settings) -> io::Result<()> {
     let measure = match section {
         #[cfg(target_os = "linux")]
-        Section::Headline | Section::Network => return network::isolate(name),
+        Section::Headline | Section::Network | Section::Failover => return network::isolate(name),
         Section::Kubernetes => kubernetes::run,
         Section::Events => events::run,
         Section::Values => values::run,

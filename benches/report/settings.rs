@@ -23,6 +23,9 @@ pub(crate) enum Section {
     /// Three members with added network and disk latency
     #[cfg(target_os = "linux")]
     Network,
+    /// The pause of writes when the leader is killed, stopped or frozen
+    #[cfg(target_os = "linux")]
+    Failover,
     /// The highest rate of Kubernetes updates within 100 ms
     Kubernetes,
     /// Watch delivery and lease keepalives

@@ -1,4 +1,4 @@
-//! A quorate or etcd cluster of up to three members for a load test. The harness launches it.
+//! A quorate or etcd cluster of up to five members for a load test. The harness launches it.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -57,10 +57,10 @@ impl Site {
     }
 }
 
-const NAMES: [&str; 3] = ["a", "b", "c"];
+const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 impl Cluster {
-    /// Starts up to three members of a program that takes etcd's flags.
+    /// Starts up to five members of a program that takes etcd's flags.
     ///
     /// # Errors
     /// If the members are not healthy within 30 seconds.
