@@ -404,6 +404,7 @@ gate_corruption_full() {
 gate_networks() {
     need tc iproute2
     need nft nftables
+    need socat socat
     need curl curl
     need openssl openssl
     need_server

@@ -1,14 +1,15 @@
 #!/usr/bin/env python3
 """Runs three members on awkward networks, inside throwaway network namespaces.
 
-Needs unshare, ip, tc, nft, curl and user namespaces. LOAD_SECONDS (default 15) sets the length of
-the two cases with load.
+Needs unshare, ip, tc, nft, curl, socat and user namespaces. LOAD_SECONDS (default 15) sets the
+length of the two cases with load.
 """
 
 import contextlib
 import itertools
 import os
 import re
+import signal
 import sys
 import time
 from pathlib import Path
@@ -16,6 +17,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 from launcher import (
     Member,
+    Process,
     argument_parser,
     enter_namespaces,
     equal,
@@ -58,27 +60,28 @@ class Network:
         for n in NUMBERS:
             run(*self.enter(n), *line.replace("N", str(n)).split())
 
-    def drop(self, packets):
+    def drop(self, packets, verdict="drop"):
         self.everywhere(
             "nft add table inet test;"
             " add chain inet test input { type filter hook input priority 0; };"
-            f" add rule inet test input iifname eth0 {packets} drop"
+            f" add rule inet test input iifname eth0 {packets} {verdict}"
         )
 
     @contextlib.contextmanager
-    def members(self, host="10.0.0.N"):
-        """Runs the members, and yields the first."""
+    def members(self, host="10.0.0.N", flags=()):
+        """Runs the members, and yields the first. `running` has all of them."""
         peers = {f"m{n}": f"http://{host.replace('N', str(n))}:2380" for n in NUMBERS}
         listen = "--listen-peer-urls=http://0.0.0.0:2380"
         with contextlib.ExitStack() as stack:
-            members = [
-                Member(self.server, f"m{n}", peers, listen, url=URL, prefix=self.enter(n))
+            self.running = [
+                Member(self.server, f"m{n}", peers, listen, *flags, url=URL, prefix=self.enter(n))
                 for n in NUMBERS
             ]
-            yield [stack.enter_context(member) for member in members][0]
+            yield [stack.enter_context(member) for member in self.running][0]
 
-    def put(self, n, data="value=small"):
-        curl = ["curl", "-fsS", "-m20", "-o/dev/null", "-XPUT", "-d", data, f"{URL}/v2/keys/key"]
+    def put(self, n, data="value=small", seconds=20):
+        curl = ["curl", "-fsS", f"-m{seconds}", "-o/dev/null", "-XPUT", "-d", data]
+        curl.append(f"{URL}/v2/keys/key")
         return run(*self.enter(n), *curl, succeeds=None).returncode == 0
 
     def await_write(self, n=1):
@@ -88,6 +91,11 @@ class Network:
         """The value on each member."""
         pages = (run(*self.enter(n), "curl", "-fsS", "-m5", f"{URL}/metrics") for n in NUMBERS)
         return [re.search(rf"(?m)^{name} (.*)", page.stdout)[1] for page in pages]
+
+    def leader(self):
+        for n in NUMBERS:
+            self.await_write(n)
+        return NUMBERS[self.metric("etcd_server_is_leader").index("1")]
 
     def elections(self):
         names = ["quorate_term", "etcd_server_leader_changes_seen_total"]
@@ -100,9 +108,7 @@ def large_writes_cause_no_election(network):
     large = new_directory() / "large"
     large.write_text("value=" + "0" * 1_468_006)
     with network.members():
-        for n in NUMBERS:
-            network.await_write(n)
-        leader = NUMBERS[network.metric("etcd_server_is_leader").index("1")]
+        leader = network.leader()
         before, results = network.elections(), []
         end = time.monotonic() + int(os.environ.get("LOAD_SECONDS", 15))
         while time.monotonic() < end:
@@ -154,8 +160,84 @@ def link_local(server):
         network.await_write()
 
 
+def killed_leader(server):
+    """The first election may take 20 s. A write times out before a second one could begin."""
+    network = Network(server)
+    network.drop("tcp dport 2380", "reject with tcp reset")
+    with network.members(flags=["--election-timeout=10000"]):
+        leader = network.leader()
+        network.running[leader - 1].stop()
+        assert network.put(leader % 3 + 1, seconds=8), "the leader was not replaced early"
+
+
+@contextlib.contextmanager
+def keeps_leader(network):
+    """Yields the leader's number, and a function that freezes it for 0.4 s."""
+    with network.members():
+        leader, before = network.leader(), network.elections()
+        process = network.running[leader - 1].child
+
+        def freeze():
+            process.send_signal(signal.SIGSTOP)
+            time.sleep(0.4)
+            process.send_signal(signal.SIGCONT)
+            assert all(network.put(n) for n in NUMBERS), "a write failed"
+
+        yield leader, freeze
+        equal(network.elections(), before)
+
+
+def rejected_tcp(server):
+    network = Network(server)
+    with keeps_leader(network) as (_, freeze):
+        freeze()
+        network.drop("tcp dport 2380", "reject")
+        freeze()
+
+
+def restarted_sidecar(server):
+    """As in a service mesh, TCP to the peer ports reaches another process."""
+    network = Network(server)
+    network.everywhere(
+        "nft add table ip mesh; add chain ip mesh inbound { type nat hook prerouting priority 0; };"
+        " add rule ip mesh inbound tcp dport 2380 dnat to 10.0.0.N:15006"
+    )
+    relay = ["socat", "TCP-LISTEN:15006,fork,reuseaddr", "TCP:127.0.0.1:2380"]
+    with keeps_leader(network) as (leader, freeze), Process(*network.enter(leader), *relay) as it:
+        freeze()
+        it.stop()
+        freeze()
+        it.start()
+        freeze()
+
+
+def crowded_leader(server):
+    """Idle connections evict each other at its peer port, and clients keep its threads busy."""
+    network = Network(server)
+    idle = "for n in {1..200}; do exec {fd}<>/dev/tcp/127.0.0.1/2380; done; echo open; read"
+    load = [Path(server).with_name("quoratectl"), "bench", "get", "--local", "--duration=20s"]
+    with (
+        keeps_leader(network) as (leader, freeze),
+        Process(*network.enter(leader), "bash", "-c", idle) as crowd,
+        Process(*network.enter(leader), *load) as clients,
+    ):
+        crowd.expect("open")
+        for _ in range(3):
+            freeze()
+        assert clients.is_running() or clients.child.returncode == 0, clients.output()
+
+
+def rejected_checks(server):
+    """A firewall rejects the checks, which have one byte, and lets QUIC pass."""
+    network = Network(server)
+    network.drop("udp length 9", "reject")
+    with keeps_leader(network) as (_, freeze):
+        freeze()
+
+
 def main():
     cases = [slow_link, lossy_link, tcp_only, small_mtu, dual_stack, link_local]
+    cases += [killed_leader, rejected_tcp, restarted_sidecar, crowded_leader, rejected_checks]
     cases = {case.__name__.replace("_", "-"): case for case in cases}
     parser = argument_parser(__doc__)
     parser.add_argument("cases", nargs="*", help=f"{', '.join(cases)}; by default all")
