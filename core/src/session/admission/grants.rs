@@ -4,6 +4,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::ops::Bound;
 
+use super::requests::REQUEST_BYTES;
 use super::{
     AccountId, Admission, AdmissionOutput, BODY_COPIES, ChargeKind, Lane, OVERDUE, QueuePlace,
     REFUSAL_PERIOD, UPLOAD_TURN, Waiter, eviction,
@@ -35,8 +36,21 @@ impl<H: Clone, W> Admission<H, W> {
         let (account, connection) = (&self.accounts[id.0], self.connection(id));
         let is_upload = kind == ChargeKind::Upload;
         // Waiting costs the memory that the request holds, and the body that arrives meanwhile.
-        let buffered = (bytes / BODY_COPIES).min(self.stream_window()) * usize::from(is_upload);
-        let cost = account.bytes.min(self.small_bytes()) + buffered;
+        // HTTP/1 leaves that body in the socket.
+        let is_buffered = is_upload && connection.is_multiplexed;
+        let buffered = (bytes / BODY_COPIES).min(self.stream_window()) * usize::from(is_buffered);
+        // A large result that only needs a little more to be sent is about to free its memory.
+        let is_finishing = kind == ChargeKind::Brief
+            && !account.is_lasting
+            && !connection.is_guest
+            && account.bytes > eviction::LARGE_BYTES
+            && bytes <= self.small_bytes();
+        let held_max = if is_finishing {
+            REQUEST_BYTES
+        } else {
+            self.small_bytes()
+        };
+        let cost = account.bytes.min(held_max) + buffered;
         // A charge may wait only within two limits: `waiting_max` on the cost of all waiters, and
         // `used_max` on the memory in use. An upload that has begun is exempt from the first. Once
         // waiters cost over a sixteenth, uploads and costly waiters get lower limits than the rest.
@@ -78,13 +92,14 @@ impl<H: Clone, W> Admission<H, W> {
             return Err(handle);
         }
         let held = connection.bytes + self.owners[connection.owner].bytes;
-        // A lane is ordered by `rank`. An upload that has begun gets time zero and so goes first,
-        // because it holds memory already. Other charges rank as if they had arrived later, the
-        // more their connection and its owner hold: by half of `OVERDUE` if both hold half of the
-        // budget, for example.
-        let rank = match account.upload_bytes {
-            0 => now + OVERDUE * percent(held / 2, self.total) / 100,
-            _ => Instant::default(),
+        // A lane is ordered by `rank`. An upload that has begun, and a finishing request, get time
+        // zero and so go first, because they hold memory already. Other charges rank as if they had
+        // arrived later, the more their connection and its owner hold: by half of `OVERDUE` if both
+        // hold half of the budget, for example.
+        let rank = if account.upload_bytes > 0 || is_finishing {
+            Instant::default()
+        } else {
+            now + OVERDUE * percent(held / 2, self.total) / 100
         };
         let place = QueuePlace {
             lane: self.lane(id, kind),

@@ -95,3 +95,25 @@ fn a_guest_is_closed_for_an_overdraft_only_if_that_spares_the_response() {
         assert_eq!(Vec::from_iter(victims), [victim]);
     }
 }
+
+#[test]
+fn results_that_fill_the_budget_may_all_wait_for_the_memory_to_send_them() {
+    let now = Instant::default();
+    let mut admission = Admission::<(), ()>::new(128 << 20, Duration::ZERO);
+    let connection = admission.open_connection(now, &"lister".into(), ());
+    admission.trust(connection, None);
+    let results = Vec::from_iter(core::iter::from_fn(|| {
+        let request = admission.open_request(connection, ());
+        admission
+            .take(now, request, ChargeKind::Brief, 256 << 10)
+            .then_some(request)
+    }));
+    assert!(results.len() > 400);
+    for request in results {
+        assert!(
+            admission
+                .wait(now, request, ChargeKind::Brief, 128 << 10, ())
+                .is_ok()
+        );
+    }
+}

@@ -30,7 +30,7 @@ pub(super) struct Role {
     pub owner: usize,
     has_login: bool,
     pub has_user: bool,
-    is_multiplexed: bool,
+    pub is_multiplexed: bool,
     /// The charge for its connection.
     base: usize,
     /// A request makes `charges` charges of this kind and size.

@@ -64,14 +64,30 @@ impl Budget {
         let has_reason = !must_fit || self.is_behind(position, charge);
         self.ensure(has_reason, position, "is denied free memory")?;
         // A waiting request costs what it holds, and the part of its body that arrives meanwhile.
+        // HTTP/1 buffers no body, and a large result that waits to be sent counts as a request.
         let cost = |(position, charge): (usize, Charge)| {
-            let body = usize::from(charge.kind == ChargeKind::Upload) * charge.bytes / BODY_COPIES;
-            self.clients[position].connection.request_bytes().min(SMALL) + body.min(64 << 10)
+            let Client {
+                role, connection, ..
+            } = &self.clients[position];
+            let is_buffered = charge.kind == ChargeKind::Upload && role.is_multiplexed;
+            let body = usize::from(is_buffered) * charge.bytes / BODY_COPIES;
+            connection.request_bytes().min(SMALL) + body.min(64 << 10)
+        };
+        let least_cost = |waiter @ (position, charge): (usize, Charge)| {
+            let may_be_result = charge.kind == ChargeKind::Brief
+                && charge.bytes <= SMALL
+                && self.clients[position].connection.is_trusted
+                && cost(waiter) > TINY;
+            if may_be_result {
+                16 << 10
+            } else {
+                cost(waiter)
+            }
         };
         let staying = self
             .waiters()
             .filter(|&(it, _)| !self.clients[it].connection.is_leaving);
-        let least: usize = staying.chain([(position, charge)]).map(cost).sum();
+        let least: usize = staying.chain([(position, charge)]).map(least_cost).sum();
         let needed = connection.request_bytes() + charge.bytes;
         if is_queued {
             let has_room = least <= 11 * SIXTEENTH || self.clients[position].uploaded() > 0;
