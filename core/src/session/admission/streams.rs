@@ -47,6 +47,7 @@ pub struct StreamLimit {
     /// The numbers of streams at which the client may have stopped because of an earlier limit.
     recent: [usize; RECENT_LIMITS],
     may_be_stuck: bool,
+    must_earn: bool,
     /// When the current period began, and the calls that had been completed by then.
     period: (Instant, usize),
     completed_in_last_period: usize,
@@ -63,10 +64,8 @@ impl StreamLimit {
         Self {
             connection,
             most,
-            announced: admission
-                .share(connection)
-                .min(UNEARNED_SHARE_MAX)
-                .min(most),
+            announced: admission.share(connection).min(most),
+            must_earn: false,
             is_acknowledged: true,
             is_settled: true,
             recent: [0; RECENT_LIMITS],
@@ -74,6 +73,13 @@ impl StreamLimit {
             period: (Instant::default(), 0),
             completed_in_last_period: 0,
         }
+    }
+
+    /// From now on a large share must be earned. Call this once the client is known to notice a
+    /// raised limit.
+    pub const fn require_earning(&mut self) {
+        self.must_earn = true;
+        self.is_settled = false;
     }
 
     /// The first limit, or the last one that [`poll`](Self::poll) has returned.
@@ -112,8 +118,9 @@ impl StreamLimit {
         // Small changes are not worth a frame, except the last one up to the maximum.
         let is_due = wanted.abs_diff(self.announced) > share / 4
             || wanted == self.most && self.announced < wanted;
-        self.is_settled =
-            !is_due && connection.requests < BURST_REQUESTS && share <= UNEARNED_SHARE_MAX;
+        self.is_settled = !is_due
+            && connection.requests < BURST_REQUESTS
+            && (!self.must_earn || share <= UNEARNED_SHARE_MAX);
         self.may_be_stuck = lasting == connection.requests
             && (SHARE_MIN..self.announced).contains(&lasting)
             && self.recent.contains(&lasting)
@@ -140,6 +147,9 @@ impl StreamLimit {
     }
 
     fn earned_share(&mut self, now: Instant, connection: &Connection) -> usize {
+        if !self.must_earn {
+            return usize::MAX;
+        }
         let (began, before) = self.period;
         let mut completed = connection.completed.wrapping_sub(before);
         if now.since(began) >= EARNING_PERIOD {
@@ -212,6 +222,7 @@ mod tests {
         let connection = admission.open_connection(now, &"client".into(), ());
         admission.trust(connection, None);
         let mut limit = StreamLimit::new(&mut admission, connection, 65_536);
+        limit.require_earning();
         for _ in 0..100 {
             admission.open_request(connection, ());
         }

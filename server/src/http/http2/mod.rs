@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::{Ping, PingPong};
+use http::Request;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
-use super::client_library::is_grpc_c_core;
 use super::connection::{BoxError, HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Session};
 use super::handle::Connection;
+use super::incoming::Incoming;
 use super::quirks::pacing::{EARLY_RESETS_MAX, PacedStream};
 use super::quirks::windows;
 use super::wake_filter::filtered;
@@ -73,8 +74,10 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     record.set_multiplexed();
     let window = u32::try_from(record.update(|core, _| core.stream_window()))?;
     let socket = PacedStream::new(stream, &connection);
-    let announcer =
-        (!options.is_limit_fixed).then(|| Announcer::new(record, &socket, options.streams_max));
+    // Java's `HttpClient` fails a call beyond the limit, where gRPC libraries queue it. So a
+    // general HTTP client gets a share only if it turns out to speak gRPC.
+    let announcer = (!options.is_limit_fixed && !session.offers_http_1)
+        .then(|| Announcer::new(record, &socket, options.streams_max));
     let mut handshake = h2::server::Builder::new()
         .max_concurrent_streams(options.streams_max)
         .max_pending_accept_reset_streams(EARLY_RESETS_MAX)
@@ -161,19 +164,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Server<S, H> {
 
     fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         while let Some((request, response)) = ready!(self.h2.poll_accept(context)?) {
-            if self.accepted.fetch_add(1, Relaxed) == 0
-                && let Some(announcer) = &mut self.announcer
-            {
-                announcer.is_c_core = is_grpc_c_core(request.headers());
-            }
             let (request, receiver) =
                 request::receive(&self.session.connection, request, self.window);
+            if self.accepted.fetch_add(1, Relaxed) == 0 {
+                self.on_first_request(&request);
+            }
             let session = Arc::clone(&self.session);
             // Boxed, because tokio would copy the future ten times.
             let serve = Box::pin(response::serve(session, request, receiver, response));
             tokio::spawn(serve);
         }
         Poll::Ready(Ok(()))
+    }
+
+    fn on_first_request(&mut self, request: &Request<Incoming>) {
+        let (options, record) = (self.session.service.http2, self.session.connection.record());
+        if self.session.offers_http_1 && request.body().is_grpc && !options.is_limit_fixed {
+            self.announcer = Some(Announcer::new(record, &self.socket, options.streams_max));
+        }
+        if let Some(announcer) = &mut self.announcer {
+            announcer.identify(request.headers());
+        }
     }
 
     /// Reports the requests that h2 has refused, or reset as malformed.

@@ -9,10 +9,12 @@ use std::pin::Pin;
 use std::task::Context;
 use std::time::Duration;
 
+use http::HeaderMap;
 use quorate_core::session::StreamLimit;
 use tokio::time::{Sleep, sleep};
 
 use crate::admission::ConnectionRecord;
+use crate::http::client_library::ignores_raised_limit;
 use crate::http::quirks::pacing::PacedStream;
 
 /// How long such a client has to use a higher limit after acknowledging it.
@@ -20,20 +22,28 @@ const STUCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct Announcer {
     limit: StreamLimit,
-    pub(super) is_c_core: bool,
+    ignores_raises: bool,
     /// While the client may be stuck: its open requests, and the end of its time.
     stuck: Option<(usize, Pin<Box<Sleep>>)>,
 }
 
 impl Announcer {
-    /// Sets the first limit of a connection that has not written anything yet.
+    /// Announces the first limit.
     pub(super) fn new<S>(record: &ConnectionRecord, socket: &PacedStream<S>, most: u32) -> Self {
         let limit = record.update(|core, id| StreamLimit::new(core, id, most as usize));
         socket.limit_streams(limit.announced());
         Self {
             limit,
-            is_c_core: false,
+            ignores_raises: false,
             stuck: None,
+        }
+    }
+
+    /// Learns the client's library from its first request.
+    pub(super) fn identify(&mut self, headers: &HeaderMap) {
+        self.ignores_raises = ignores_raised_limit(headers);
+        if !self.ignores_raises {
+            self.limit.require_earning();
         }
     }
 
@@ -48,15 +58,16 @@ impl Announcer {
         if !self.limit.needs_poll(requests) {
             return;
         }
-        if socket.is_limit_acknowledged() {
-            self.limit.on_acknowledged();
+        if !socket.is_limit_acknowledged() {
+            return;
         }
+        self.limit.on_acknowledged();
         if let Some(streams) = record.update_now(|core, now, _| self.limit.poll(now, core)) {
             socket.limit_streams(streams);
             context.waker().wake_by_ref();
         }
         let earlier = self.stuck.take().filter(|(before, _)| *before == requests);
-        if self.is_c_core && self.limit.may_be_stuck() && !record.is_draining() {
+        if self.ignores_raises && self.limit.may_be_stuck() && !record.is_draining() {
             let stuck = earlier.unwrap_or_else(|| (requests, Box::pin(sleep(STUCK_TIMEOUT))));
             let (_, timer) = self.stuck.insert(stuck);
             if timer.as_mut().poll(context).is_ready() {

@@ -139,10 +139,16 @@ impl Drill {
         let account = admission.open_connection(self.now, &client.to_string().into(), ());
         admission.set_multiplexed(account);
         self.clients[client].may_start = true;
+        let mut limit =
+            (!self.is_limit_fixed).then(|| StreamLimit::new(admission, account, STREAMS_MAX));
+        if let Some(limit) = &mut limit
+            && !self.clients[client].ignores_raises
+        {
+            limit.require_earning();
+        }
         Connection {
             account,
-            limit: (!self.is_limit_fixed)
-                .then(|| StreamLimit::new(admission, account, STREAMS_MAX)),
+            limit,
             open: 0,
         }
     }
