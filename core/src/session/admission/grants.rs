@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use core::ops::Bound;
 
 use super::requests::REQUEST_BYTES;
+use super::streams::BURST_REQUESTS;
 use super::{
     AccountId, Admission, AdmissionOutput, BODY_COPIES, ChargeKind, Lane, OVERDUE, QueuePlace,
     REFUSAL_PERIOD, UPLOAD_TURN, Waiter, eviction,
@@ -61,7 +62,7 @@ impl<H: Clone, W> Admission<H, W> {
         } else if (is_upload || cost > eviction::LARGE_BYTES) && self.waiting_bytes > self.level(1)
         {
             (self.level(10), self.total)
-        } else if kind == ChargeKind::Lasting && connection.account != id {
+        } else if kind == ChargeKind::Lasting && connection.lasting >= BURST_REQUESTS {
             // Each waiting stream invites another. Together they would overdraw the budget, which
             // closes their connection with the streams that did fit.
             (self.level(11), self.level(14))

@@ -15,7 +15,7 @@ use super::{AccountId, Admission, Connection};
 use crate::time::{Duration, Instant};
 
 /// A connection bursts with this many brief requests.
-const BURST_REQUESTS: usize = 8;
+pub(super) const BURST_REQUESTS: usize = 8;
 
 /// The smallest share. It is above [`BURST_REQUESTS`], so that a connection can earn a larger one.
 const SHARE_MIN: usize = 32;
