@@ -24,6 +24,7 @@ struct State {
     is_trusted: AtomicBool,
     is_multiplexed: AtomicBool,
     is_draining: AtomicBool,
+    has_kept_alive: AtomicBool,
     requests: AtomicUsize,
     /// By [`Direction`], the moved bytes that core has yet to learn of.
     unreported_bytes: [AtomicUsize; 2],
@@ -39,6 +40,7 @@ impl ConnectionRecord {
             is_trusted: AtomicBool::new(false),
             is_multiplexed: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
+            has_kept_alive: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             unreported_bytes: Default::default(),
             input_end: SetOnce::new(),
@@ -108,6 +110,15 @@ impl ConnectionRecord {
             let bytes = unreported.swap(0, Relaxed) as u64;
             self.update_now(|core, now, id| core.record_flow(now, id, direction, bytes));
         }
+    }
+
+    /// Whether it has asked for a stream of lease keepalives.
+    pub(crate) fn has_kept_alive(&self) -> bool {
+        self.0.has_kept_alive.load(Relaxed)
+    }
+
+    pub(super) fn on_keepalive_stream(&self) {
+        self.0.has_kept_alive.store(true, Relaxed);
     }
 
     pub(super) fn on_request_opened(&self) {

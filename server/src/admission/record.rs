@@ -127,6 +127,9 @@ impl Record {
         if self.0.prepaid.covers_handler(kind) {
             return Ok(());
         }
+        if kind == ChargeKind::Keepalive {
+            self.connection().on_keepalive_stream();
+        }
         if kind != ChargeKind::Brief {
             self.set_lasting();
         }

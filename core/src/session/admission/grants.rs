@@ -179,6 +179,10 @@ impl<H: Clone, W> Admission<H, W> {
             self.set_lasting(id);
         }
         let connection = &mut self.connections[self.accounts[id.0].connection];
+        if kind == ChargeKind::Keepalive && !self.accounts[id.0].is_keepalive {
+            self.accounts[id.0].is_keepalive = true;
+            connection.keepalive_streams += 1;
+        }
         if connection.account == id {
             connection.since = now;
         } else if kind.is_lasting() && !connection.is_guest {

@@ -190,6 +190,7 @@ struct Connection {
     requests: usize,
     /// The number of its requests that [are lasting](Account::is_lasting).
     lasting: usize,
+    keepalive_streams: usize,
     /// The number of its requests that have ended while it was bursting. It may wrap.
     completed: usize,
     /// Whether it has a [`StreamLimit`].
@@ -221,6 +222,7 @@ struct Account<H> {
     transfer: Option<progress::Transfer>,
     /// It may stay open for as long as its client wants.
     is_lasting: bool,
+    is_keepalive: bool,
     /// Only the transport still holds its memory, so ending it frees nothing.
     is_finished: bool,
     evicted_at: Option<Instant>,
@@ -276,6 +278,7 @@ impl<H: Clone, W> Admission<H, W> {
             upload_bytes: 0,
             requests: 0,
             lasting: 0,
+            keepalive_streams: 0,
             completed: 0,
             has_share: false,
             is_guest: true,
@@ -319,6 +322,7 @@ impl<H: Clone, W> Admission<H, W> {
             return self.leave_owner(owner);
         }
         connection.upload_bytes -= account.upload_bytes;
+        connection.keepalive_streams -= usize::from(account.is_keepalive);
         // Eviction takes the oldest connections first. A guest's age is not reset, or it could
         // avoid eviction by sending requests.
         if !connection.is_guest {
@@ -495,6 +499,7 @@ impl<H: Clone, W> Admission<H, W> {
             stalled_since: None,
             transfer: None,
             is_lasting: false,
+            is_keepalive: false,
             is_finished: false,
             evicted_at: None,
             refused_at: None,

@@ -6,7 +6,9 @@
 //! trip, so all connections divide that quarter too until they burst.
 //!
 //! A client sends its keepalives behind the bodies of its open calls, which takes long on a slow
-//! link. So a large share must also be *earned*, by completing calls quickly.
+//! link. So while it has a stream of them, a large share must also be *earned*, by completing calls
+//! quickly. Otherwise the share is as large as memory allows, because a client that opens a stream
+//! for each keepalive queues that behind all calls that the limit holds back.
 //!
 //! The limit is only announced. A stream beyond it is accepted, and waits for memory as any other.
 
@@ -47,7 +49,7 @@ pub struct StreamLimit {
     /// The numbers of streams at which the client may have stopped because of an earlier limit.
     recent: [usize; RECENT_LIMITS],
     may_be_stuck: bool,
-    must_earn: bool,
+    notices_raises: bool,
     /// When the current period began, and the calls that had been completed by then.
     period: (Instant, usize),
     completed_in_last_period: usize,
@@ -65,7 +67,7 @@ impl StreamLimit {
             connection,
             most,
             announced: admission.share(connection).min(most),
-            must_earn: false,
+            notices_raises: false,
             is_acknowledged: true,
             is_settled: true,
             recent: [0; RECENT_LIMITS],
@@ -75,11 +77,9 @@ impl StreamLimit {
         }
     }
 
-    /// From now on a large share must be earned. Call this once the client is known to notice a
-    /// raised limit.
-    pub const fn require_earning(&mut self) {
-        self.must_earn = true;
-        self.is_settled = false;
+    /// Records that the client is known to notice a raised limit. Only then must it earn its share.
+    pub const fn set_notices_raises(&mut self) {
+        self.notices_raises = true;
     }
 
     /// The first limit, or the last one that [`poll`](Self::poll) has returned.
@@ -88,7 +88,8 @@ impl StreamLimit {
         self.announced
     }
 
-    /// Whether a connection with so many open requests must be polled when they change.
+    /// Whether a connection with so many open requests must be polled when they change. It must
+    /// also be polled once it has been granted a stream of keepalives.
     #[must_use]
     pub const fn needs_poll(&self, requests: usize) -> bool {
         requests >= BURST_REQUESTS || !self.is_settled
@@ -103,7 +104,7 @@ impl StreamLimit {
     pub fn poll<H: Clone, W>(
         &mut self,
         now: Instant,
-        admission: &Admission<H, W>,
+        admission: &mut Admission<H, W>,
     ) -> Option<usize> {
         let connection = admission.connection(self.connection);
         let earned = self.earned_share(now, connection);
@@ -118,9 +119,8 @@ impl StreamLimit {
         // Small changes are not worth a frame, except the last one up to the maximum.
         let is_due = wanted.abs_diff(self.announced) > share / 4
             || wanted == self.most && self.announced < wanted;
-        self.is_settled = !is_due
-            && connection.requests < BURST_REQUESTS
-            && (!self.must_earn || share <= UNEARNED_SHARE_MAX);
+        self.is_settled =
+            !is_due && connection.requests < BURST_REQUESTS && !self.is_earning(connection);
         self.may_be_stuck = lasting == connection.requests
             && (SHARE_MIN..self.announced).contains(&lasting)
             && self.recent.contains(&lasting)
@@ -146,8 +146,12 @@ impl StreamLimit {
         admission.change_streams(self.connection, |it| it.has_share = false);
     }
 
+    const fn is_earning(&self, connection: &Connection) -> bool {
+        self.notices_raises && connection.keepalive_streams > 0
+    }
+
     fn earned_share(&mut self, now: Instant, connection: &Connection) -> usize {
-        if !self.must_earn {
+        if !self.is_earning(connection) {
             return usize::MAX;
         }
         let (began, before) = self.period;
@@ -214,6 +218,7 @@ impl<H: Clone, W> Admission<H, W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::session::ChargeKind;
 
     #[test]
     fn a_large_share_is_earned_by_completing_calls_and_lost_by_slowing_down() {
@@ -222,7 +227,13 @@ mod tests {
         let connection = admission.open_connection(now, &"client".into(), ());
         admission.trust(connection, None);
         let mut limit = StreamLimit::new(&mut admission, connection, 65_536);
-        limit.require_earning();
+        limit.set_notices_raises();
+        assert_eq!(
+            (limit.poll(now, &mut admission), limit.announced()),
+            (None, 3_855)
+        );
+        let keepalives = admission.open_request(connection, ());
+        assert!(admission.take(now, keepalives, ChargeKind::Keepalive, 1));
         for _ in 0..100 {
             admission.open_request(connection, ());
         }
@@ -233,8 +244,8 @@ mod tests {
                 admission.close(now, request);
             }
             limit.on_acknowledged();
-            limit.poll(now, &admission);
-            assert_eq!(limit.announced(), expected);
+            limit.poll(now, &mut admission);
+            assert_eq!(limit.announced(), 1 + expected);
         }
     }
 }

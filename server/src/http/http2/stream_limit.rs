@@ -43,7 +43,7 @@ impl Announcer {
     pub(super) fn identify(&mut self, headers: &HeaderMap) {
         self.ignores_raises = ignores_raised_limit(headers);
         if !self.ignores_raises {
-            self.limit.require_earning();
+            self.limit.set_notices_raises();
         }
     }
 
@@ -55,7 +55,7 @@ impl Announcer {
         socket: &PacedStream<S>,
     ) {
         let requests = record.open_requests();
-        if !self.limit.needs_poll(requests) {
+        if !self.limit.needs_poll(requests) && !record.has_kept_alive() {
             return;
         }
         if !socket.is_limit_acknowledged() {

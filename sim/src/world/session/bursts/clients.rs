@@ -16,7 +16,7 @@ pub(super) enum Call {
     Put(usize),
     /// A read with a response of so many bytes.
     Get(usize),
-    /// A watch or a waiting lock.
+    /// A watch, a waiting lock or a stream of keepalives.
     Lasting,
 }
 

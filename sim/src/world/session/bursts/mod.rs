@@ -121,7 +121,7 @@ impl Drill {
             .as_mut()
             .filter(|it| it.needs_poll(connection.open))
         {
-            limit.poll(self.now, &self.admission);
+            limit.poll(self.now, &mut self.admission);
         }
         match connection
             .limit
@@ -144,7 +144,7 @@ impl Drill {
         if let Some(limit) = &mut limit
             && !self.clients[client].ignores_raises
         {
-            limit.require_earning();
+            limit.set_notices_raises();
         }
         Connection {
             account,

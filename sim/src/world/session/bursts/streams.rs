@@ -83,7 +83,8 @@ impl Drill {
             Call::Put(_) => self.join_link(id, Direction::Input),
             Call::Get(_) => {}
             Call::Lasting => {
-                kind = ChargeKind::Lasting;
+                // Every other client renews leases, and so must earn its share.
+                kind = [ChargeKind::Lasting, ChargeKind::Keepalive][client % 2];
                 self.admission.set_lasting(id);
             }
         }
