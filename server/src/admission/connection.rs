@@ -25,6 +25,8 @@ struct State {
     is_multiplexed: AtomicBool,
     is_draining: AtomicBool,
     has_kept_alive: AtomicBool,
+    /// Whether a burst has ever failed for lack of a leader, so that core must be asked.
+    has_lacked_leader: AtomicBool,
     requests: AtomicUsize,
     /// By [`Direction`], the moved bytes that core has yet to learn of.
     unreported_bytes: [AtomicUsize; 2],
@@ -41,6 +43,7 @@ impl ConnectionRecord {
             is_multiplexed: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             has_kept_alive: AtomicBool::new(false),
+            has_lacked_leader: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             unreported_bytes: Default::default(),
             input_end: SetOnce::new(),
@@ -110,6 +113,20 @@ impl ConnectionRecord {
             let bytes = unreported.swap(0, Relaxed) as u64;
             self.update_now(|core, now, id| core.record_flow(now, id, direction, bytes));
         }
+    }
+
+    /// Records that a call has failed while there was no leader.
+    pub(crate) fn on_no_leader(&self) {
+        if self.update_now(Core::on_no_leader) {
+            self.0.has_lacked_leader.store(true, Relaxed);
+        }
+    }
+
+    /// Whether a call that `lacks_leader` has already waited for one in its client.
+    pub(crate) fn has_waited_for_leader(&self, lacks_leader: impl FnOnce() -> bool) -> bool {
+        self.0.has_lacked_leader.load(Relaxed)
+            && lacks_leader()
+            && self.update_now(Core::has_waited_for_leader)
     }
 
     /// Whether it has asked for a stream of lease keepalives.

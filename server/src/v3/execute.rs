@@ -40,6 +40,14 @@ pub(super) async fn execute_charged(
     let weight = WriteWeight::of_request(&request);
     let now = call.record.age();
     call.record.facts(|facts| describe(facts, &request, now));
+    // Keepalives have their own rule for how long they wait.
+    let lacks_leader = || {
+        (weight.is_some() || !request.is_write() && !request.is_local())
+            && call.node.leader_changes().borrow().is_none()
+    };
+    if call.record.connection().has_waited_for_leader(lacks_leader) {
+        return Err(error::no_leader());
+    }
     let submit = |permit: Permit| {
         let turn = weight.and_then(|it| call.record.try_start_write(&call.node, it));
         let must_wait = weight.is_some() && turn.is_none();
@@ -53,6 +61,9 @@ pub(super) async fn execute_charged(
     };
     let need = Need::Call(&request);
     let result = driver::run(&call.node, &call.caller, need, submit, completion).await?;
+    if matches!(result, Err(V3Error::Request(_))) && lacks_leader() {
+        call.record.connection().on_no_leader();
+    }
     result.map_err(error::from_v3)
 }
 

@@ -56,7 +56,9 @@ impl Request {
     /// Whether a read may be served from this member's state without confirming it with the leader
     /// (ReadIndex). That needs at least one range, and all ranges to be serializable. A transaction
     /// with only comparisons is therefore linearizable.
-    pub(crate) fn is_local(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_local(&self) -> bool {
         let Self::Kv(op) = self else {
             return matches!(self, Self::HashKv(_));
         };

@@ -195,6 +195,10 @@ struct Connection {
     completed: usize,
     /// Whether it has a [`StreamLimit`].
     has_share: bool,
+    /// Whether its requests had reached that limit at the last poll.
+    is_at_limit: bool,
+    /// See [`Admission::has_waited_for_leader`].
+    failing_until: Instant,
     is_guest: bool,
     is_established: bool,
     /// Whether it has been granted a stream of lease keepalives while it was not a guest.
@@ -281,6 +285,8 @@ impl<H: Clone, W> Admission<H, W> {
             keepalive_streams: 0,
             completed: 0,
             has_share: false,
+            is_at_limit: false,
+            failing_until: Instant::default(),
             is_guest: true,
             is_established: false,
             has_kept_alive: false,

@@ -27,6 +27,9 @@ const SHARE_MIN: usize = 32;
 const UNEARNED_SHARE_MAX: usize = 128;
 const EARNING_PERIOD: Duration = Duration::from_secs(1);
 
+/// Calls that follow each other within this time belong to one burst.
+const BURST_GAP_MAX: Duration = Duration::from_secs(1);
+
 /// A client that has filled a limit is at most this many announcements behind.
 const RECENT_LIMITS: usize = 8;
 
@@ -106,6 +109,8 @@ impl StreamLimit {
         now: Instant,
         admission: &mut Admission<H, W>,
     ) -> Option<usize> {
+        let connection = admission.connection_mut(self.connection);
+        connection.is_at_limit = connection.requests >= self.announced;
         let connection = admission.connection(self.connection);
         let earned = self.earned_share(now, connection);
         let (lasting, share) = (
@@ -190,6 +195,27 @@ impl<H: Clone, W> Admission<H, W> {
         if !was_lasting && self.connection(id).account != id {
             self.change_streams(id, |it| it.lasting += 1);
         }
+    }
+
+    /// Records that a call has waited in vain for a leader. Returns whether further calls have
+    /// probably waited as long in its client, behind the limit.
+    pub fn on_no_leader(&mut self, now: Instant, id: AccountId) -> bool {
+        let connection = self.connection_mut(id);
+        if connection.is_at_limit {
+            connection.failing_until = now + BURST_GAP_MAX;
+        }
+        connection.is_at_limit
+    }
+
+    /// Whether a new call is one of those, so that it fails at once while there is no leader. Each
+    /// share of a burst would otherwise take a whole timeout.
+    pub fn has_waited_for_leader(&mut self, now: Instant, id: AccountId) -> bool {
+        let connection = self.connection_mut(id);
+        let has_waited = now < connection.failing_until;
+        if has_waited {
+            connection.failing_until = now + BURST_GAP_MAX;
+        }
+        has_waited
     }
 
     /// Changes an account's connection, and keeps [`Shares`] in step with it.

@@ -86,3 +86,17 @@ async fn costly_transactions_wait_for_each_other() {
         assert!(response.expect("no refusal").succeeded);
     }
 }
+
+#[tokio::test]
+async fn without_a_leader_a_burst_does_not_take_a_timeout_for_each_share() {
+    let mut cluster = Cluster::start(2, &[SMALLEST_BUDGET]).await;
+    let client = connect(cluster.addresses()[0]);
+    put(&client, "key", "").await;
+    cluster.kill(1);
+    // These are 60 shares.
+    let puts = join_all((0..3_000).map(|_| client.put(put_request("key", ""))));
+    let results = timeout(Duration::from_secs(50), puts).await;
+    for result in results.expect("the burst ends") {
+        assert_code(result, Code::Unavailable);
+    }
+}
