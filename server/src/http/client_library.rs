@@ -42,17 +42,10 @@ pub(crate) fn is_grpc_go(headers: &HeaderMap) -> bool {
     text(headers.get(USER_AGENT)).contains("grpc-go")
 }
 
-/// Whether the client is built on a C core of gRPC that may overlook a raised limit on streams, as
-/// those for Python, C++, Ruby and PHP are. Core 53 (gRPC 1.80) does so, and 59 (1.86) does not.
-pub(crate) fn ignores_raised_limit(headers: &HeaderMap) -> bool {
-    let Some((_, version)) = text(headers.get(USER_AGENT)).split_once("grpc-c/") else {
-        return false;
-    };
-    let major = version
-        .split('.')
-        .next()
-        .and_then(|it| it.parse::<u32>().ok());
-    major.is_none_or(|it| it < 59)
+/// The major version of gRPC's C core, which the clients for Python, C++, Ruby and PHP use.
+pub(crate) fn grpc_c_core_version(headers: &HeaderMap) -> Option<u32> {
+    let (_, version) = text(headers.get(USER_AGENT)).split_once("grpc-c/")?;
+    version.split('.').next()?.parse().ok()
 }
 
 /// Whether the client looks like python-etcd, which changes endpoints after a broken connection,

@@ -53,6 +53,9 @@ pub struct StreamLimit {
     recent: [usize; RECENT_LIMITS],
     may_be_stuck: bool,
     notices_raises: bool,
+    may_fall: bool,
+    /// Whether it has ever used half of the unearned share.
+    has_been_busy: bool,
     /// When the current period began, and the calls that had been completed by then.
     period: (Instant, usize),
     completed_in_last_period: usize,
@@ -69,8 +72,13 @@ impl StreamLimit {
         Self {
             connection,
             most,
-            announced: admission.share(connection).min(most),
-            notices_raises: false,
+            announced: admission
+                .share(connection)
+                .min(UNEARNED_SHARE_MAX)
+                .min(most),
+            notices_raises: true,
+            may_fall: true,
+            has_been_busy: false,
             is_acknowledged: true,
             is_settled: true,
             recent: [0; RECENT_LIMITS],
@@ -80,9 +88,15 @@ impl StreamLimit {
         }
     }
 
-    /// Records that the client is known to notice a raised limit. Only then must it earn its share.
-    pub const fn set_notices_raises(&mut self) {
-        self.notices_raises = true;
+    /// Gives the client its whole share at once, because it may overlook a raise during a burst.
+    pub const fn raise_early(&mut self) {
+        self.notices_raises = false;
+        self.is_settled = false;
+    }
+
+    /// Keeps the limit from ever falling. That is why every limit starts low.
+    pub const fn never_lower(&mut self) {
+        self.may_fall = false;
     }
 
     /// The first limit, or the last one that [`poll`](Self::poll) has returned.
@@ -120,7 +134,8 @@ impl StreamLimit {
         if lasting >= self.announced {
             self.remember(lasting);
         }
-        let wanted = lasting.saturating_add(share).min(self.most);
+        let least = if self.may_fall { 0 } else { self.announced };
+        let wanted = lasting.saturating_add(share).min(self.most).max(least);
         // Small changes are not worth a frame, except the last one up to the maximum.
         let is_due = wanted.abs_diff(self.announced) > share / 4
             || wanted == self.most && self.announced < wanted;
@@ -156,6 +171,10 @@ impl StreamLimit {
     }
 
     fn earned_share(&mut self, now: Instant, connection: &Connection) -> usize {
+        self.has_been_busy |= connection.requests >= UNEARNED_SHARE_MAX / 2;
+        if self.notices_raises && !self.has_been_busy {
+            return UNEARNED_SHARE_MAX;
+        }
         if !self.is_earning(connection) {
             return usize::MAX;
         }
@@ -253,17 +272,12 @@ mod tests {
         let connection = admission.open_connection(now, &"client".into(), ());
         admission.trust(connection, None);
         let mut limit = StreamLimit::new(&mut admission, connection, 65_536);
-        limit.set_notices_raises();
-        assert_eq!(
-            (limit.poll(now, &mut admission), limit.announced()),
-            (None, 3_855)
-        );
         let keepalives = admission.open_request(connection, ());
         assert!(admission.take(now, keepalives, ChargeKind::Keepalive, 1));
         for _ in 0..100 {
             admission.open_request(connection, ());
         }
-        for (calls_per_second, expected) in [(20, 128), (300, 512), (9_000, 3_855), (20, 128)] {
+        for (calls_per_second, expected) in [(300, 512), (9_000, 3_855), (20, 128)] {
             now = now + EARNING_PERIOD;
             for _ in 0..calls_per_second {
                 let request = admission.open_request(connection, ());
@@ -273,5 +287,14 @@ mod tests {
             limit.poll(now, &mut admission);
             assert_eq!(limit.announced(), 1 + expected);
         }
+        admission.close(now, keepalives);
+        limit.on_acknowledged();
+        assert_eq!(limit.poll(now, &mut admission), Some(3_855));
+
+        limit.never_lower();
+        let keepalives = admission.open_request(connection, ());
+        assert!(admission.take(now, keepalives, ChargeKind::Keepalive, 1));
+        limit.on_acknowledged();
+        assert_eq!(limit.poll(now, &mut admission), None);
     }
 }

@@ -4,6 +4,9 @@
 //! call begins, not when the limit rises. If it has filled a limit with watches or locks, the rest
 //! would wait forever. It then gets GOAWAY, after which its open streams continue, and the queued
 //! calls start on a new connection.
+//!
+//! Version 1.86 notices a raise. But if the limit falls while it has queued calls, it can stop
+//! responding and allocate until it is killed.
 
 use std::pin::Pin;
 use std::task::Context;
@@ -14,10 +17,13 @@ use quorate_core::session::StreamLimit;
 use tokio::time::{Sleep, sleep};
 
 use crate::admission::ConnectionRecord;
-use crate::http::client_library::ignores_raised_limit;
+use crate::http::client_library::grpc_c_core_version;
 use crate::http::quirks::pacing::PacedStream;
 
-/// How long such a client has to use a higher limit after acknowledging it.
+const C_CORE_OF_1_80: u32 = 53;
+const C_CORE_OF_1_86: u32 = 59;
+
+/// How long an older C core has to use a higher limit after acknowledging it.
 const STUCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct Announcer {
@@ -41,9 +47,16 @@ impl Announcer {
 
     /// Learns the client's library from its first request.
     pub(super) fn identify(&mut self, headers: &HeaderMap) {
-        self.ignores_raises = ignores_raised_limit(headers);
-        if !self.ignores_raises {
-            self.limit.set_notices_raises();
+        let Some(version) = grpc_c_core_version(headers) else {
+            return;
+        };
+        // The versions in between may have either fault.
+        self.ignores_raises = version < C_CORE_OF_1_86;
+        if self.ignores_raises {
+            self.limit.raise_early();
+        }
+        if version > C_CORE_OF_1_80 {
+            self.limit.never_lower();
         }
     }
 

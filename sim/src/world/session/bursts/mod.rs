@@ -142,9 +142,14 @@ impl Drill {
         let mut limit =
             (!self.is_limit_fixed).then(|| StreamLimit::new(admission, account, STREAMS_MAX));
         if let Some(limit) = &mut limit
-            && !self.clients[client].ignores_raises
+            && self.clients[client].ignores_raises
         {
-            limit.set_notices_raises();
+            limit.raise_early();
+        }
+        if let Some(limit) = &mut limit
+            && client == 1
+        {
+            limit.never_lower();
         }
         Connection {
             account,
