@@ -49,7 +49,7 @@ RARE = {
 NOT_METRICS = {"grpc_code", "grpc_method", "grpc_service", "grpc_type", "quorate_backup"}
 # A member's metric goes into the first section whose pattern its name contains.
 SECTIONS = {
-    "Process": "^process_|_version$|_build_|^quorate_log_|_certificate_",
+    "Process": "^process_|_version$|_build_|^quorate_(log|memory)_|_certificate_",
     "Peers": "_peers?_|_peers$|_snapshot_send_|_follower_",
     "Storage": "_disk_|_wal_|_checkpoint|_table|_history_|_quota_|_live_|_db_|_backup_|_scrub_"
     "|_value_file",
