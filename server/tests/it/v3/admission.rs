@@ -279,6 +279,8 @@ async fn a_burst_that_sends_its_heads_first_is_not_refused() {
     let request = put_request("b", &"x".repeat(1000));
     let bodies = streams().flat_map(|it| message(it, END_STREAM, &request));
     connection.send(&Vec::from_iter(bodies)).await;
+    // A scrape has no login, so it may be closed while the puts wait for memory.
+    connection.wait_for(DATA, 2201).await;
     let puts = async || metric(server.address, "etcd_mvcc_put_total").await == 1100;
     eventually("all puts are applied", puts).await;
 }
