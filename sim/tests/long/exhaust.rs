@@ -106,7 +106,7 @@ fn a_running_cluster_completes_overlapping_requests_and_membership_changes() {
     // The operations, the learners, whether to pipeline, the heartbeats, and the fewest states.
     for (operations, learners, pipeline, heartbeats, states_min) in [
         ("rr", 0, true, 0, 200),
-        ("wr", 2, true, 0, 1_000),
+        ("wrr", 2, true, 0, 1_000),
         ("r", 2, true, 1, 250),
         ("p", 1, false, 0, 450),
         ("l", 0, false, 0, 300),
