@@ -66,6 +66,10 @@ impl Raft {
         if self.leader_to_ask() != Some(peer) || self.suspicion.hint.is_some() {
             return;
         }
+        // Giving the leader up would forget its alarm, and no other could take new data either.
+        if self.is_quorum_full() {
+            return;
+        }
         self.suspicion.hint = Some(Hint {
             leader: peer,
             hurries_until: None,
