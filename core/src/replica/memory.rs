@@ -17,7 +17,7 @@ use crate::store::Store;
 /// The memory of a member without data or clients, with the pages of its program.
 const PROCESS_BYTES: u64 = 48 << 20;
 
-/// What a member under load needs besides, at the smallest sizes.
+/// The memory of the log and the caches under load, at their smallest sizes.
 const WORKING_BYTES: u64 = 48 << 20;
 
 /// The memory of a key beyond what the quota counts for it.

@@ -33,7 +33,7 @@ pub(super) struct LargeResult {
     snapshot: Option<(V3Header, Outcome)>,
     /// The store's count of displaced bytes when the snapshot was taken.
     displaced_bytes: u64,
-    /// What to submit for a new snapshot. `None` for a write.
+    /// The call to submit for a new snapshot. `None` for a write.
     read: Option<(Call, Option<Index>)>,
 }
 

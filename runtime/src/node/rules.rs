@@ -153,7 +153,7 @@ impl Drop for RateWait {
 }
 
 impl ReservedQuota {
-    /// What core has reserved.
+    /// Core's record of the reserved quota.
     pub const fn reservation(&self) -> &Reservation {
         &self.reservation
     }

@@ -1,4 +1,4 @@
-//! What the records of connections and of requests have in common: an account in the budget, a
+//! The state that the records of connections and of requests share: an account in the budget, a
 //! client, a deadline for waits, and the facts for `top`.
 
 use std::fmt::Debug;

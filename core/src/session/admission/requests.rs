@@ -17,7 +17,7 @@ const DEFERRED_BYTES: usize = 10 << 10;
 /// A body of up to this length is part of its request's first charge. A larger one is an upload.
 const SMALL_BODY_BYTES_MAX: usize = 8 << 10;
 
-/// What the first charge of a request has covered besides its head.
+/// The parts of a request, besides its head, that its first charge has covered.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Prepaid {
     has_handler: bool,

@@ -36,7 +36,7 @@ pub(super) struct Stream {
     claim: Option<Claim<usize>>,
 }
 
-/// What a call waits for.
+/// The stage at which a call waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     HandlerMemory,
