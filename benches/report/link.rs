@@ -19,9 +19,6 @@ use tun_tap::{Iface, Mode};
 pub(crate) const NEAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 pub(crate) const FAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 
-const ICMP: u8 = 1;
-const DESTINATION_UNREACHABLE: u8 = 3;
-
 const PACKET_BYTES_MAX: usize = 1500;
 const PACKETS_MAX: usize = 32_000;
 
@@ -58,10 +55,6 @@ impl Link {
                 if !is_lost && is_ipv4 {
                     // Exchanges source and destination. The checksums are sums, so they stay valid.
                     buffer[12..20].rotate_left(4);
-                    // Such an error quotes the packet that caused it, from byte 28 on.
-                    if (buffer[9], buffer[20]) == (ICMP, DESTINATION_UNREACHABLE) {
-                        buffer[40..48].rotate_left(4);
-                    }
                     let delay = Duration::from_micros(delay.load(Ordering::Relaxed));
                     let _ = sender.send((Instant::now() + delay, buffer[..length].to_vec()));
                 }

@@ -468,9 +468,6 @@ impl Replica {
             if let Some(output) = self.watches.poll(&self.store) {
                 return Some(self.watch_output(now, output));
             }
-            if !self.raft.is_leader() && self.forwards.len() + self.rounds.len() > 0 {
-                self.raft.expect_leader(now);
-            }
             return self.checkpoint_if_due(now).or_else(|| self.trim_log());
         }
     }

@@ -42,7 +42,7 @@ impl Raft {
     /// changes nothing on disk.
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: NodeId, term: Term, last: LogId) {
         if term > self.hard_state.term && self.has_active_leader(now) {
-            return self.check_leader();
+            return;
         }
         let granted = term > self.hard_state.term && self.would_vote(last);
         if granted {
@@ -213,8 +213,7 @@ impl Raft {
                 let persisted = self.durability.persisted();
                 let following = Following::new(leader, now, self.committed, persisted);
                 self.role = RoleState::Follower(Some(following));
-                self.clear_suspicion();
-                self.on_sign_of_life(now, leader);
+                self.clear_hint();
             }
         }
         self.last_contact = Some(now);
@@ -388,7 +387,7 @@ impl Raft {
         assert!(hard_state.term > self.hard_state.term, "terms only rise");
         self.hard_state = hard_state;
         self.durability.drop_messages();
-        self.clear_suspicion();
+        self.clear_hint();
     }
 
     fn request_votes(&mut self, term: Term, request: &MessageBody) {

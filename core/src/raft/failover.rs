@@ -1,16 +1,14 @@
 //! Replaces a leader whose process has ended, without waiting for an election timeout.
 //!
-//! 1. When the leader is overdue, a follower asks its driver for a *check* of that process.
-//! 2. The driver may respond with a *hint* that it is gone. A hint can be late, lost or false.
-//! 3. The follower probes the leader. Any response cancels the hint.
-//! 4. Otherwise it gives the leader up, and so grants votes. For one election timeout it then
+//! 1. The driver gives a follower a *hint* that the process is gone. It can be late, lost or false.
+//! 2. The follower probes the leader. Any message from the leader cancels the hint.
+//! 3. Otherwise it gives the leader up, and so grants votes. For one election timeout it then
 //!    *hurries*: it campaigns in its turn, and repeats its pre-vote until the others are as far.
 //!
 //! A follower acts only on its own hint, so false ones at a minority cause no election. Safety does
 //! not depend on any of this, because reads use no leader lease.
 
 use crate::ids::{LogId, NodeId};
-use crate::raft::role::RoleState;
 use crate::raft::timers::Timer;
 use crate::raft::{MessageBody, Raft};
 use crate::time::{Duration, Instant};
@@ -18,59 +16,31 @@ use crate::time::{Duration, Instant};
 /// A *step* is a round trip, plus the heartbeat interval divided by this for the members' delays.
 const STEP_DIVISOR: u32 = 20;
 
-/// The steps for which a request, and then a probe, may go unanswered.
-const REQUEST_STEPS: u32 = 3;
-const PROBE_STEPS: u32 = 3;
-
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Suspicion {
-    /// Whether the driver runs checks.
-    has_checks: bool,
-    due_check: Option<NodeId>,
-    hint: Option<Hint>,
-}
+/// A probe may go unanswered for so many round trips, plus the heartbeat interval divided by
+/// [`PROBE_DIVISOR`]. The latter allows for a busy leader whose proxy has just restarted.
+const PROBE_ROUND_TRIPS: u32 = 3;
+const PROBE_DIVISOR: u32 = 2;
 
 /// A hint about the leader of the current term.
 #[derive(Clone, Copy, Debug)]
-struct Hint {
+pub(super) struct Hint {
     leader: NodeId,
     /// `None` while the probe is in flight.
     hurries_until: Option<Instant>,
 }
 
 impl Raft {
-    pub(crate) const fn set_leader_checks(&mut self, has_checks: bool) {
-        self.suspicion.has_checks = has_checks;
-    }
-
-    pub(crate) const fn take_leader_check(&mut self) -> Option<NodeId> {
-        self.suspicion.due_check.take()
-    }
-
-    /// Brings the next check forward, because clients wait for the leader.
-    pub(crate) fn expect_leader(&mut self, now: Instant) {
-        if let Some(leader) = self.leader_to_check() {
-            let due = now + self.step_to(leader) * REQUEST_STEPS;
-            self.timers.set_no_later(Timer::Leader, due);
-        }
-    }
-
-    /// Asks for a check at once, because another member has given the leader up.
-    pub(super) fn check_leader(&mut self) {
-        self.suspicion.due_check = self.leader_to_check();
-    }
-
     /// Handles a hint that the process of `peer` is gone.
     pub(crate) fn on_peer_gone(&mut self, now: Instant, peer: NodeId) {
         // The probe could not leave before the term is durable.
-        if self.leader_to_ask() != Some(peer) || self.suspicion.hint.is_some() {
+        if self.leader_to_ask() != Some(peer) || self.hint.is_some() {
             return;
         }
         // Giving the leader up would forget its alarm, and no other could take new data either.
         if self.is_quorum_full() {
             return;
         }
-        self.suspicion.hint = Some(Hint {
+        self.hint = Some(Hint {
             leader: peer,
             hurries_until: None,
         });
@@ -78,45 +48,42 @@ impl Raft {
         // A log that ends in that term would make it malformed.
         let last = LogId::ZERO;
         self.send_when_durable(peer, self.hard_state.term, MessageBody::PreVote { last });
-        self.timers
-            .set(Timer::Leader, now + self.step_to(peer) * PROBE_STEPS);
+        let timeout = self.round_trips.to(peer) * PROBE_ROUND_TRIPS
+            + self.config.heartbeat_interval / PROBE_DIVISOR;
+        self.timers.set(Timer::Probe, now + timeout);
     }
 
     /// Records that `from` has sent a message in the current term, other than for a campaign.
-    pub(super) fn on_sign_of_life(&mut self, now: Instant, from: NodeId) {
-        let hint = self.suspicion.hint.take_if(|it| it.leader == from);
-        if hint.is_some_and(|it| it.hurries_until.is_some()) {
+    pub(super) fn cancel_hint_about(&mut self, now: Instant, from: NodeId) {
+        let Some(hint) = self.hint.filter(|it| it.leader == from) else {
+            return;
+        };
+        self.clear_hint();
+        if hint.hurries_until.is_some() {
             self.become_follower(now, self.hard_state.term);
             self.arm_election(now);
         }
-        if self.leader_to_check() == Some(from) {
-            self.arm_leader_check(now);
-        }
     }
 
-    /// Forgets the hint, because its term has ended.
-    pub(super) fn clear_suspicion(&mut self) {
-        self.suspicion.hint = None;
-        self.timers.clear(Timer::Leader);
+    pub(super) fn clear_hint(&mut self) {
+        self.hint = None;
+        self.timers.clear(Timer::Probe);
     }
 
-    pub(super) fn on_leader_timer(&mut self, now: Instant) {
-        if let Some(hint) = &mut self.suspicion.hint {
+    pub(super) fn on_probe_timeout(&mut self, now: Instant) {
+        if let Some(hint) = &mut self.hint {
             hint.hurries_until = Some(now + self.config.election_timeout);
             let leader = hint.leader;
             self.become_follower(now, self.hard_state.term);
             // Campaigns that begin together could split the votes.
             let turn = self.turns_of(|voter| voter != leader && voter < self.id);
             self.timers.set_no_later(Timer::Election, now + turn);
-        } else if self.leader_to_check().is_some() {
-            self.check_leader();
-            self.arm_leader_check(now);
         }
     }
 
     /// Whether this member has given its leader up before the election timeout.
     pub(crate) fn is_hurrying(&self, now: Instant) -> bool {
-        let until = self.suspicion.hint.and_then(|it| it.hurries_until);
+        let until = self.hint.and_then(|it| it.hurries_until);
         until.is_some_and(|it| now < it)
     }
 
@@ -143,19 +110,6 @@ impl Raft {
             Timer::Election,
             now + pause.min(self.config.election_timeout),
         );
-    }
-
-    fn leader_to_check(&self) -> Option<NodeId> {
-        let RoleState::Follower(Some(following)) = &self.role else {
-            return None;
-        };
-        (self.suspicion.has_checks && self.suspicion.hint.is_none()).then_some(following.leader)
-    }
-
-    fn arm_leader_check(&mut self, now: Instant) {
-        let interval = self.config.heartbeat_interval;
-        self.timers
-            .set(Timer::Leader, now + interval + interval / 4);
     }
 
     /// One step for each of these voters.

@@ -199,7 +199,7 @@ pub struct Raft {
     configurations: Configurations,
     durability: Durability,
     timers: Timers,
-    suspicion: failover::Suspicion,
+    hint: Option<failover::Hint>,
     round_trips: RoundTrips,
     anchor: Anchor,
     /// Cluster time stops here until more entries are applied.
@@ -256,7 +256,7 @@ impl Raft {
             if self.timers.expire(timer, now) {
                 match timer {
                     Timer::CheckQuorum => self.on_check_quorum(now),
-                    Timer::Leader => self.on_leader_timer(now),
+                    Timer::Probe => self.on_probe_timeout(now),
                     Timer::Election => self.on_election_timeout(now),
                     Timer::Heartbeat => self.on_heartbeat_timer(now),
                     Timer::Transfer => self.on_transfer_timeout(now),
@@ -285,7 +285,7 @@ impl Raft {
                 | MessageBody::Vote { .. }
         );
         if term == self.hard_state.term && !is_for_campaign {
-            self.on_sign_of_life(now, from);
+            self.cancel_hint_about(now, from);
         }
         match body {
             // These two carry a proposed term, which must not change ours (thesis §9.6).

@@ -138,7 +138,7 @@ impl Raft {
             witnessed: BTreeMap::new(),
             trimming: Trimming::default(),
             last_contact: None,
-            suspicion: Default::default(),
+            hint: None,
             disk_full: false,
             allowance: Allowance::default(),
             stopping: false,

@@ -8,8 +8,8 @@ pub(super) enum Timer {
     /// The leader must have heard from a quorum by now (thesis §6.2). It is handled first, so that
     /// a leader that was paused steps down before it sends anything.
     CheckQuorum,
-    /// The leader is overdue, or has not answered a probe: see `failover`.
-    Leader,
+    /// The leader has not answered a probe: see `failover`.
+    Probe,
     Election,
     Heartbeat,
     /// A leadership transfer timed out, or the next attempt is due (thesis §3.10).
@@ -23,7 +23,7 @@ pub(super) enum Timer {
 impl Timer {
     pub(super) const ALL: [Self; 8] = [
         Self::CheckQuorum,
-        Self::Leader,
+        Self::Probe,
         Self::Election,
         Self::Heartbeat,
         Self::Transfer,

@@ -309,8 +309,8 @@ pub enum Input {
     /// write in flight, if any, is still completed.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     DirectoryReturned,
-    /// There is evidence that the process of a peer has ended: see
-    /// [`Replica::take_leader_check`](super::Replica::take_leader_check). It is safe if false.
+    /// There is evidence that the process of a peer has ended. If that peer leads and does not
+    /// answer a probe, it is replaced before the election timeout. False evidence is safe.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     PeerGone {
         /// The peer.

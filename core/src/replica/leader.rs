@@ -166,13 +166,6 @@ impl Replica {
         true
     }
 
-    /// Returns the leader once each time that it is overdue, under
-    /// [`Policy::checks_leader`](super::Policy::checks_leader). Call this after polling. If there
-    /// is evidence that its process has ended, pass [`Input::PeerGone`](super::Input::PeerGone).
-    pub const fn take_leader_check(&mut self) -> Option<NodeId> {
-        self.raft.take_leader_check()
-    }
-
     /// The leader and its term, if it can be sent requests now. It may be this member.
     pub(super) fn leader_for_requests(&self) -> Option<(Term, NodeId)> {
         let leader = match self.raft.is_leader() {

@@ -88,9 +88,6 @@ pub struct Policy {
     /// The log and the caches shrink to fit this: see [`Replica::memory_plan`].
     #[serde(default)]
     pub memory: Option<MemoryLimit>,
-    /// A follower notices when its leader is overdue: see [`Replica::take_leader_check`].
-    #[serde(default)]
-    pub checks_leader: bool,
 }
 
 impl Policy {
@@ -108,7 +105,6 @@ impl Policy {
             watch_credit_bytes: Self::WATCH_CREDIT_BYTES,
             reserve_first_indexes: true,
             steps_aside: true,
-            checks_leader: true,
             scales_checkpoints: true,
             write_cost_max: Some(work::WRITE_COST_MAX),
             full_disk_allowance: usize::try_from(reserve_bytes / RESERVE_DIVISOR)
@@ -148,7 +144,6 @@ impl Replica {
         self.watches.credit_bytes = policy.watch_credit_bytes;
         self.raft
             .set_full_disk_allowance(policy.full_disk_allowance);
-        self.raft.set_leader_checks(policy.checks_leader);
         self.policy = policy;
         self.plan_memory();
         if !self.policy.scales_checkpoints {

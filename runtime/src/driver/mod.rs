@@ -172,11 +172,6 @@ impl Driver {
             self.replica.handle_input(now, Input::Cancel { request });
         }
         self.has_outputs = self.handle_outputs(now);
-        if let Some(leader) = self.replica.take_leader_check()
-            && let Some(transport) = self.peers.transport()
-        {
-            transport.check_process(leader);
-        }
         self.streams.deliver(now);
         self.check_membership();
         self.record_hash();

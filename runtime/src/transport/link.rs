@@ -28,7 +28,7 @@ use quorate_core::membership::{ClusterFormat, ClusterSecret, MembershipMessage};
 use quorate_core::protocol::{MessageBody, PeerMessage};
 use quorate_core::{Confirmation, DiskId, NodeId, hash_check};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -153,8 +153,6 @@ pub(super) struct Link {
     is_extended: bool,
     protocol_max: u8,
     pub(super) queries: Semaphore,
-    /// Asks for a [check of the peer's port](Self::check_port).
-    pub(super) check_requested: Notify,
     priority: Channel,
     raft: Channel,
     forwards: Queue<PeerMessage>,
@@ -199,7 +197,6 @@ impl Link {
             is_extended: hello.extension.is_some(),
             protocol_max: hello.protocol.highest,
             queries: Semaphore::new(QUERIES_MAX as usize),
-            check_requested: Notify::new(),
             priority: channel(),
             raft: channel(),
             forwards: Queue::new(items, bytes),
@@ -310,11 +307,11 @@ impl Link {
         tasks.spawn(Arc::clone(&self).write_forwarded_messages());
         tasks.spawn(Arc::clone(&self).accept_uni_streams());
         tasks.spawn(Arc::clone(&self).accept_bidi_streams());
-        let observe = async { tokio::join!(self.sample_round_trips(), self.check_port()) };
         let failure = tokio::select! {
             failure = first_failure(&mut tasks) => failure,
             error = self.connection.closed() => error.into(),
-            (failure, ()) = observe => failure,
+            failure = self.sample_round_trips() => failure,
+            never = self.watch_port() => match never {},
         };
         self.report_failure(&failure);
         self.network.unregister(&self, &failure);

@@ -23,7 +23,7 @@ mod link;
 mod network;
 mod options;
 mod peer;
-mod port_check;
+mod port_watch;
 mod query;
 mod queue;
 mod refusal;
@@ -126,7 +126,7 @@ pub(crate) enum Arrival {
         peer: NodeId,
         time: Duration,
     },
-    /// A member's port is closed, although its connection is open.
+    /// A member's TCP port has closed, although its QUIC connection is open.
     Gone {
         peer: NodeId,
     },
@@ -218,13 +218,6 @@ impl Transport {
     /// message is dropped and counted.
     pub(crate) fn send(&self, to: NodeId, message: impl Into<PeerMessage>) {
         self.network.send(to, message.into());
-    }
-
-    /// Causes an [`Arrival::Gone`] if the process of this connected member is found to have ended.
-    pub(crate) fn check_process(&self, node: NodeId) {
-        if let Some(link) = self.network.link_to(node) {
-            link.check_requested.notify_one();
-        }
     }
 
     /// Queues a bootstrap confirmation on every connection to the peer named `to`, without

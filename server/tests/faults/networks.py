@@ -97,6 +97,11 @@ class Network:
             self.await_write(n)
         return NUMBERS[self.metric("etcd_server_is_leader").index("1")]
 
+    def await_connections(self, n, port):
+        """Waits until both other members hold a TCP connection to this port."""
+        listing = [*self.enter(n), "ss", "-Ht", "state", "established", f"sport = :{port}"]
+        eventually("idle connections", lambda: run(*listing).stdout.count("\n") >= 2, TIMEOUT)
+
     def elections(self):
         names = ["quorate_term", "etcd_server_leader_changes_seen_total"]
         return {name: self.metric(name) for name in names}
@@ -163,9 +168,9 @@ def link_local(server):
 def killed_leader(server):
     """The first election may take 20 s. A write times out before a second one could begin."""
     network = Network(server)
-    network.drop("tcp dport 2380", "reject with tcp reset")
     with network.members(flags=["--election-timeout=10000"]):
         leader = network.leader()
+        network.await_connections(leader, 2380)
         network.running[leader - 1].stop()
         assert network.put(leader % 3 + 1, seconds=8), "the leader was not replaced early"
 
@@ -202,13 +207,17 @@ def restarted_sidecar(server):
         "nft add table ip mesh; add chain ip mesh inbound { type nat hook prerouting priority 0; };"
         " add rule ip mesh inbound tcp dport 2380 dnat to 10.0.0.N:15006"
     )
-    relay = ["socat", "TCP-LISTEN:15006,fork,reuseaddr", "TCP:127.0.0.1:2380"]
+    # The relay forks for each connection. In a PID namespace, its children end with it.
+    relay = ["unshare", "--pid", "--kill-child", "socat"]
+    relay += ["TCP-LISTEN:15006,fork,reuseaddr", "TCP:127.0.0.1:2380"]
     with keeps_leader(network) as (leader, freeze), Process(*network.enter(leader), *relay) as it:
-        freeze()
-        it.stop()
-        freeze()
-        it.start()
-        freeze()
+        for _ in range(3):
+            network.await_connections(leader, 15006)
+            it.stop()
+            for n in NUMBERS * 10:
+                assert network.put(n), "a write failed"
+            freeze()
+            it.start()
 
 
 def crowded_leader(server):
@@ -227,17 +236,9 @@ def crowded_leader(server):
         assert clients.is_running() or clients.child.returncode == 0, clients.output()
 
 
-def rejected_checks(server):
-    """A firewall rejects the checks, which have one byte, and lets QUIC pass."""
-    network = Network(server)
-    network.drop("udp length 9", "reject")
-    with keeps_leader(network) as (_, freeze):
-        freeze()
-
-
 def main():
     cases = [slow_link, lossy_link, tcp_only, small_mtu, dual_stack, link_local]
-    cases += [killed_leader, rejected_tcp, restarted_sidecar, crowded_leader, rejected_checks]
+    cases += [killed_leader, rejected_tcp, restarted_sidecar, crowded_leader]
     cases = {case.__name__.replace("_", "-"): case for case in cases}
     parser = argument_parser(__doc__)
     parser.add_argument("cases", nargs="*", help=f"{', '.join(cases)}; by default all")

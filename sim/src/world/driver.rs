@@ -251,7 +251,6 @@ impl Simulation {
             process.check_pending_requests(node_index, &self.ctx.options.config)?;
         }
         process.check_cancelled_requests(node_index)?;
-        self.check_leader_process(node_index);
         self.set_timer(node_index);
         self.exit_if_removed(node_index)?;
         self.maybe_stop(node_index)

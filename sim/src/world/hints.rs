@@ -1,4 +1,4 @@
-//! Gives followers hints that their leader's process has ended: in response to their checks (P14),
+//! Gives followers hints that their leader's process has ended: when it has (P14),
 //! and without reason (P15).
 
 use quorate_core::NodeId;
@@ -18,27 +18,23 @@ pub(crate) struct Hint {
 }
 
 impl Simulation {
-    /// Runs the check that a member asks for, if any.
-    pub(super) fn check_leader_process(&mut self, to: usize) {
-        let Some(peer) = self.nodes[to].running_mut().replica.take_leader_check() else {
+    /// Notifies the other members that the process of this one has ended.
+    pub(super) fn schedule_hints(&mut self, ended: usize) {
+        if self.ctx.options.intensities().level(FaultId::HINTS) == 0 {
             return;
-        };
-        let is_gone = |&it: &usize| self.nodes[it].id == peer && !self.nodes.is_running(it);
-        let has_hints = self.ctx.options.intensities().level(FaultId::HINTS) > 0;
-        let Some(leader) = (0..self.nodes.len()).find(is_gone).filter(|_| has_hints) else {
-            return;
-        };
-        let mut draw = self
-            .ctx
-            .draw(Purpose::Fault, streams::HINT | to as u64, self.ctx.now.0);
-        let delay = match draw.below(4) {
-            0 => return,
-            // By then the leader may have restarted, and been elected again.
-            1 => draw.duration_below(self.ctx.timeout_max() * 2),
-            _ => self.network.round_trip(to, leader),
-        };
-        self.ctx.faults.counters.record(FaultId::HINTS);
-        self.ctx.schedule(delay, Scheduled::Hint(Hint { to, peer }));
+        }
+        let (peer, stream) = (self.nodes[ended].id, streams::HINT | ended as u64);
+        let mut draw = self.ctx.draw(Purpose::Fault, stream, self.ctx.now.0);
+        for to in (0..self.nodes.len()).filter(|&it| it != ended) {
+            let delay = match draw.below(6) {
+                0 => continue,
+                // By then the leader may have restarted, and been elected again.
+                1 => draw.duration_below(self.ctx.timeout_max() * 2),
+                _ => self.network.round_trip(to, ended) * 3 / 2,
+            };
+            self.ctx.faults.counters.record(FaultId::HINTS);
+            self.ctx.schedule(delay, Scheduled::Hint(Hint { to, peer }));
+        }
     }
 
     pub(super) fn inject_false_hints(&mut self, node_index: usize, draw: &mut Draw) -> Verdict {

@@ -210,6 +210,7 @@ impl Simulation {
         marks.add_if(is_storing, Mark::CrashWhileStoring);
         marks.add_if(is_installing, Mark::CrashInInstall);
         let Waiting { callers, watchers } = self.nodes[node_index].stop();
+        self.schedule_hints(node_index);
         self.coverage.after_crash(
             node_index,
             had_unsynced_acks,

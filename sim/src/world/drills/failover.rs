@@ -13,6 +13,9 @@ use crate::rng::Draw;
 const FOREVER: Duration = Duration::from_secs(3600);
 const FREEZE: Duration = Duration::from_millis(400);
 
+/// Hints reach the followers up to this far apart, so some pre-votes come too early.
+const HINT_SPREAD: Duration = Duration::from_millis(40);
+
 /// The longest pause after true hints: this, and so many round trips.
 const PAUSE_MAX: Duration = Duration::from_millis(150);
 const PAUSE_ROUND_TRIPS: u32 = 24;
@@ -30,8 +33,6 @@ struct Drill {
     cluster: Cluster,
     round_trip: Duration,
     leader: usize,
-    /// The members whose checks find that leader gone.
-    hinted: Vec<usize>,
 }
 
 pub(super) fn run(mut draw: Draw) -> Verdict {
@@ -53,23 +54,20 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
         cluster,
         round_trip,
         leader,
-        hinted: Vec::new(),
     };
     drill.write_at(&followers, 0)?;
     let hinted = match case {
         Case::Crash | Case::HealthySuspectedByAll => members - 1,
         Case::CrashSeenByFew | Case::FreezeSuspectedByFew => members / 2,
     };
-    drill.hinted = followers[..hinted].to_vec();
+    for &follower in &followers[..hinted] {
+        drill.hint(follower, draw.duration_below(HINT_SPREAD));
+    }
     match case {
         Case::Crash | Case::CrashSeenByFew => drill.cluster.freeze(leader, FOREVER),
         Case::FreezeSuspectedByFew => drill.cluster.freeze(leader, FREEZE),
-        Case::HealthySuspectedByAll => {
-            followers.iter().for_each(|&it| drill.hint(it));
-            drill.idle(FREEZE)?;
-        }
+        Case::HealthySuspectedByAll => drill.idle(FREEZE)?,
     }
-    // The followers without a client must learn of the crash from the others' pre-votes.
     let pause = drill.write_at(&followers[draw.index(followers.len())..], 100)?;
     drill.idle(FREEZE)?;
     let mut members = drill.cluster.members.iter();
@@ -115,10 +113,6 @@ impl Drill {
     /// Returns the number of writes that have succeeded in it.
     fn step(&mut self) -> Result<usize, Violation> {
         let (member, outputs) = self.cluster.step()?;
-        let checked = self.cluster.members[member].replica.take_leader_check();
-        if checked == Some(self.cluster.id(self.leader)) && self.hinted.contains(&member) {
-            self.hint(member);
-        }
         let mut replies = 0;
         for output in outputs {
             if let Output::Reply { result, .. } = output {
@@ -131,11 +125,10 @@ impl Drill {
         Ok(replies)
     }
 
-    fn hint(&mut self, member: usize) {
-        let (arrival, peer) = (
-            self.cluster.now + self.round_trip,
-            self.cluster.id(self.leader),
-        );
+    /// The close of a connection takes half a round trip, and the refusal of the next a whole one.
+    fn hint(&mut self, member: usize, delay: Duration) {
+        let arrival = self.cluster.now + self.round_trip * 3 / 2 + delay;
+        let peer = self.cluster.id(self.leader);
         self.cluster
             .deliver(member, arrival, Input::PeerGone { peer });
     }
