@@ -471,9 +471,8 @@ fn bind_peer_listeners(
 ) -> Result<(Listeners, Arc<Router>, DeferredTls), ServeError> {
     let cluster = &options.cluster;
     let tls = ClientTls::for_peers(&cluster.tls);
-    // Peer URLs with `https` are not served over TCP unless certificate files are given.
-    let is_served = !options.proxy.is_wanted && (tls.is_some() || cluster.scheme() == "http");
-    let urls = if is_served { &*cluster.listen } else { &[] };
+    let is_member = !options.proxy.is_wanted;
+    let urls = if is_member { &*cluster.listen } else { &[] };
     let deferred = DeferredTls::default();
     if let Some(mut tls) = tls {
         let extended = options.extended();
@@ -497,7 +496,11 @@ fn bind_peer_listeners(
         PeerTls::SelfMade => None,
     };
     let router = Arc::new(router.for_peers(common_name));
-    let listeners = Listeners::bind_spare(urls).with_few_streams();
+    let mut listeners = Listeners::bind_spare(urls).with_few_streams();
+    if cluster.tls == PeerTls::SelfMade {
+        // `https` URLs then serve nothing. They stay open so that peers notice a crash.
+        listeners.refuse_tls();
+    }
     Ok((listeners, router, deferred))
 }
 

@@ -136,6 +136,12 @@ impl Listeners {
         self
     }
 
+    pub(crate) fn refuse_tls(&mut self) {
+        for listener in &mut self.0 {
+            listener.https = false;
+        }
+    }
+
     /// Also binds the UDP port of each https address, and returns the endpoints.
     pub(crate) fn bind_http3(&mut self) -> Result<Vec<Endpoint>, BindError> {
         let mut endpoints = Vec::new();
