@@ -38,6 +38,8 @@ pub struct Handshake {
     pub own_formats: RangeInclusive<ClusterFormat>,
     /// Whether the recipient knows a leader.
     pub has_leader: bool,
+    /// The recipient has certificates, but has not verified one of the sender.
+    pub lacks_certificate: bool,
 }
 
 impl Handshake {
@@ -56,6 +58,7 @@ impl Handshake {
             dialed: None,
             own_formats: ClusterFormat::V1..=ClusterFormat::MAX,
             has_leader: false,
+            lacks_certificate: false,
         }
     }
 }
@@ -91,6 +94,8 @@ pub enum Rejection {
     WrongIdentity(PeerHandle),
     /// The sender is not a member.
     Unknown,
+    /// The sender has no verified certificate, and is not a member that may lack one.
+    NoCertificate,
 }
 
 /// The decision on a hello.
@@ -129,6 +134,12 @@ impl Roster {
     }
 
     fn check_compatible(&self, hello: &Handshake) -> Result<(), Rejection> {
+        // Neither a name nor a voucher can replace a certificate: only the recorded key can.
+        let is_sender = |id: PeerId| id == PeerId::new(id.node, &hello.sender);
+        let mut exempt = self.entries.iter().filter(|it| it.may_lack_certificate());
+        if hello.lacks_certificate && !exempt.any(|it| it.id.is_some_and(is_sender)) {
+            return Err(Rejection::NoCertificate);
+        }
         let cluster = self.cluster.as_ref();
         if hello.is_joining || self.awaits_cluster && cluster.is_none() {
             return Err(Rejection::Starting);

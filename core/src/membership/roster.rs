@@ -63,6 +63,13 @@ impl RosterEntry {
     pub fn node(&self) -> Option<NodeId> {
         self.id.map(|id| id.node)
     }
+
+    /// Whether its recorded key is enough to admit it, because it is listed with an `http` URL.
+    #[must_use]
+    pub fn may_lack_certificate(&self) -> bool {
+        let has_http = self.urls.iter().any(|url| url.starts_with("http://"));
+        self.is_listed && self.id.is_some() && has_http
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -6,7 +6,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_core::membership::{ClusterFormat, ClusterSecret, Handshake, PeerId, Rejection};
+use quorate_core::membership::{
+    ClusterFormat, ClusterSecret, Handshake, PeerId, Rejection, RosterEntry,
+};
 use ring::hmac;
 
 use super::Arrival;
@@ -16,8 +18,36 @@ use super::peer::Peer;
 use super::refusal::{Failure, Reason};
 use super::rendezvous;
 use super::roster::{Roster, removal};
+use super::tls::Proof;
 
 impl Network {
+    /// What to require of `peer` when dialing it.
+    pub(super) fn proof_for(&self, peer: &Peer) -> Proof {
+        let roster = self.roster();
+        let entry = roster.state.entry(peer.handle);
+        if self.credentials.are_files() && entry.is_some_and(RosterEntry::may_lack_certificate) {
+            Proof::RecordedKey
+        } else {
+            Proof::Certificate
+        }
+    }
+
+    /// Whether this refusal of a dial is routine, because only one side has certificates. That side
+    /// then makes the connection.
+    pub(super) fn is_due_to_mixed_schemes(&self, failure: &Failure) -> bool {
+        let roster = self.roster();
+        let mut members = roster.state.entries().iter().filter(|it| it.id.is_some());
+        match failure {
+            Failure::Refused(it) if it.reason == Reason::NoCertificate => {
+                members.any(RosterEntry::may_lack_certificate)
+            }
+            Failure::RefusedByPeer(it) => {
+                it.reason == Reason::NoCertificate && members.next().is_some()
+            }
+            Failure::Refused(_) | Failure::Duplicate | Failure::Lost(_) => false,
+        }
+    }
+
     /// Finds the peer that sent `hello`. `dialed` is the peer that this member meant to reach. It
     /// is `None` for an incoming connection. `challenge` is the handshake's sequence number.
     pub(super) fn check_hello(
@@ -25,8 +55,10 @@ impl Network {
         hello: &Hello,
         challenge: u64,
         dialed: Option<&Peer>,
+        proof: Proof,
     ) -> Result<Arc<Peer>, Failure> {
-        let handshake = self.handshake(hello, dialed);
+        let mut handshake = self.handshake(hello, dialed);
+        handshake.lacks_certificate = proof == Proof::RecordedKey;
         let voucher = hello.extension.as_ref().and_then(|it| it.voucher.as_ref());
         let is_vouched = |secret, id: &PeerId| {
             voucher.is_some_and(|tag| hmac::verify(&key(secret), &voucher_input(id), tag).is_ok())
@@ -106,6 +138,10 @@ impl Network {
             }
             Rejection::WrongAddressee => wrong_url(me, name, hello.to.as_deref().unwrap_or("")),
             Rejection::WrongResponder => wrong_url(name, me, dialed.map_or("", |it| &it.name)),
+            Rejection::NoCertificate => format!(
+                "{name} responds at an http peer URL, but lacks the identity key of a member that \
+                 is listed with one"
+            ),
             Rejection::DuplicateName => format!("another member is also named {me}: check --name"),
             Rejection::WrongIdentity(handle) => {
                 let known = roster.state.entry(handle).map_or("", |it| &it.name);

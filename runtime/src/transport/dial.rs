@@ -18,7 +18,7 @@ use super::network::Network;
 use super::options::Limits;
 use super::peer::Peer;
 use super::refusal::{CODE_DUPLICATE, Failure, Reason, RemoteName};
-use super::tls::Credentials;
+use super::tls::{Credentials, Proof};
 use crate::identity;
 
 pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
@@ -81,6 +81,11 @@ async fn dial_all(
                 Err(Failure::Duplicate) => is_duplicate = true,
                 Err(failure) => {
                     debug!(peer = %peer.name, %address, %failure, "dial failed");
+                    if network.is_due_to_mixed_schemes(&failure)
+                        && dials_back(&network.limits, peer).await
+                    {
+                        return None;
+                    }
                     network
                         .refusals
                         .record(RemoteName::Peer(peer.name.clone()), &failure);
@@ -109,18 +114,30 @@ async fn dial_all(
     None
 }
 
+/// Waits for the peer to connect. It may first have to notice that its last connection is dead.
+async fn dials_back(limits: &Limits, peer: &Peer) -> bool {
+    let connected = async {
+        while !peer.is_connected() {
+            sleep(limits.dial_pause_min).await;
+        }
+    };
+    let patience = limits.idle_max + limits.dial_timeout + limits.dial_pause_max;
+    timeout(patience, connected).await.is_ok()
+}
+
 pub(super) async fn connect(
     dialing: &[Option<Endpoint>; 2],
     credentials: &Credentials,
     limits: &Limits,
     host: &str,
     address: SocketAddr,
+    proof: Proof,
 ) -> Result<quinn::Connection, Failure> {
     let lost = |description: &str| Failure::Lost(description.to_owned());
     let endpoint = dialing[usize::from(address.is_ipv6())]
         .as_ref()
         .ok_or_else(|| lost("this host does not support the address family"))?;
-    let (client, server_name) = credentials.client_for(host);
+    let (client, server_name) = credentials.client_for(host, proof);
     let mut config = ClientConfig::new(client);
     config.transport_config(transport_config(limits));
     let connecting = endpoint
@@ -138,14 +155,15 @@ pub(super) async fn dial(
 ) -> Result<Arc<Link>, Failure> {
     let challenge = network.challenge();
     let (credentials, limits) = (&network.credentials, &network.limits);
-    let connection = connect(&network.dialing, credentials, limits, host, address).await?;
+    let proof = network.proof_for(peer);
+    let connection = connect(&network.dialing, credentials, limits, host, address, proof).await?;
     let result = async {
         let own = network.hello(Some(peer));
         let hello = hello::exchange(&connection, Role::Dialer, &own, &network.identity);
         let hello = timeout(limits.hello_timeout, hello).await;
         let hello = hello
             .map_err(|_| Failure::refused(Reason::HelloTimeout, "no hello received in time"))??;
-        let peer = network.check_hello(&hello, challenge, Some(peer))?;
+        let peer = network.check_hello(&hello, challenge, Some(peer), proof)?;
         network.register(connection.clone(), peer, &hello, &own, challenge, true)
     };
     let result = result.await;

@@ -27,6 +27,7 @@ use super::link::{
 use super::network::Network;
 use super::options::Limits;
 use super::refusal::{Failure, Reason, RemoteName};
+use super::tls::Proof;
 use super::{congestion, join, rendezvous, socket};
 use crate::error::StartError;
 
@@ -195,7 +196,9 @@ async fn serve(network: Arc<Network>, admitted: Admitted) {
         Ok(None) => {}
         Err(failure) => {
             debug!(%about, %failure, "incoming peer connection failed");
-            network.refusals.record(about, &failure);
+            if !network.is_due_to_mixed_schemes(&failure) {
+                network.refusals.record(about, &failure);
+            }
         }
     }
 }
@@ -226,7 +229,7 @@ async fn accept(
     let register =
         |peer| network.register(connection.clone(), peer, &hello, &own, challenge, dialed);
     let result = network
-        .check_hello(&hello, challenge, None)
+        .check_hello(&hello, challenge, None, Proof::Certificate)
         .and_then(register);
     if let Err(failure) = &result {
         if matches!(failure, Failure::Refused(refusal) if refusal.reason == Reason::Removed) {

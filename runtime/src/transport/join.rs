@@ -19,6 +19,7 @@ use super::dial::{connect, resolve};
 use super::hello::{self, Role};
 use super::network::Network;
 use super::refusal::Failure;
+use super::tls::Proof;
 
 /// Time for one request, including the commit of the claim. A claim may be repeated.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,7 +65,15 @@ async fn request_at(
         return Err(Failure::Lost("already joined".to_owned()));
     }
     let (credentials, limits) = (&network.credentials, &network.limits);
-    let connection = connect(&network.dialing, credentials, limits, host, address).await?;
+    let connection = connect(
+        &network.dialing,
+        credentials,
+        limits,
+        host,
+        address,
+        Proof::Certificate,
+    )
+    .await?;
     let hello = hello::exchange(&connection, Role::Dialer, &own, &network.identity).await?;
     if hello.extension.is_none() {
         let message = "the member runs an older version; upgrade it first";

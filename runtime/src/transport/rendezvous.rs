@@ -27,7 +27,7 @@ use super::hello::{self, Hello, Role, Versions};
 use super::link::RECEIVE_BYTES;
 use super::options::{Limits, PeerTls, PeerTlsOptions};
 use super::refusal::{CODE_SHUTDOWN, Failure, Reason};
-use super::tls::Credentials;
+use super::tls::{Credentials, Proof};
 use super::{dial, endpoint, socket};
 use crate::error::StartError;
 use crate::identity::Identity;
@@ -308,6 +308,7 @@ impl Shared {
             &self.limits,
             host,
             address,
+            Proof::Certificate,
         )
         .await?;
         let own = self.hello();

@@ -19,6 +19,15 @@ pub(super) const ALPN: &[u8] = b"quorate/1";
 /// The name in generated certificates, also sent for hosts that are not valid TLS server names.
 const PLACEHOLDER_NAME: &str = "quorate";
 
+/// What a member with certificates requires of a peer, besides a signed hello.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Proof {
+    Certificate,
+    /// The hello must have the key of a member that is listed with `http`. This applies only to
+    /// outgoing connections, so the listener is as strict as ever while the schemes are mixed.
+    RecordedKey,
+}
+
 #[derive(Clone)]
 pub(super) struct TlsConfigs {
     pub(super) client: Arc<QuicClientConfig>,
@@ -43,18 +52,23 @@ impl Credentials {
 
     /// The configuration and server name with which to dial `host`. rustls refuses some names that
     /// resolve, such as `etcd.1`; the certificate is still verified against such a name.
-    pub(super) fn client_for<'a>(&self, host: &'a str) -> (Arc<QuicClientConfig>, &'a str) {
+    pub(super) fn client_for<'a>(
+        &self,
+        host: &'a str,
+        proof: Proof,
+    ) -> (Arc<QuicClientConfig>, &'a str) {
         let configs = self.configs();
-        if ServerName::try_from(host).is_ok() {
+        if proof == Proof::Certificate && ServerName::try_from(host).is_ok() {
             return (configs.client, host);
         }
         let Some((config, verifier)) = configs.verifying else {
             return (configs.client, PLACEHOLDER_NAME);
         };
         let mut config = rustls::ClientConfig::clone(&config);
-        config
-            .dangerous()
-            .set_certificate_verifier(Arc::new(verifier.for_host(host)));
+        config.dangerous().set_certificate_verifier(match proof {
+            Proof::Certificate => Arc::new(verifier.for_host(host)),
+            Proof::RecordedKey => Arc::new(AnyServer::default()),
+        });
         let config = QuicClientConfig::try_from(config).expect("only the verifier differs");
         (Arc::new(config), PLACEHOLDER_NAME)
     }

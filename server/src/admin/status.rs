@@ -132,6 +132,8 @@ pub struct MemberStatus {
     pub counters_ten_minutes_ago: Option<String>,
     /// Likewise.
     pub counters_one_minute_ago: String,
+    /// Whether it has certificate files for its peers. This and the following are new in 0.5.0.
+    pub(crate) has_peer_certificates: bool,
 }
 
 /// The state of the connection to one peer.
@@ -271,6 +273,7 @@ pub(super) async fn describe(
         counters_ten_minutes_ago: Some(inputs.counters.before(now, WINDOW)),
         counters_one_minute_ago: inputs.counters.before(now, Duration::from_secs(60)),
         client_certificates_required: Some(inputs.requires_certificates.get() == Some(&true)),
+        has_peer_certificates: inputs.has_peer_certificates.get() == Some(&true),
         load: None,
         limits,
         auth_enabled: auth.is_enabled(),

@@ -178,9 +178,21 @@ impl Cluster {
                 self.listed_in
             )));
         }
-        let is_tls = self.listen_urls.iter().any(|url| is_https(url));
+        let has_own_scheme = |url: &String| {
+            let mut own = self.listen_urls.iter();
+            own.any(|it| is_https(it) == is_https(url))
+        };
+        // Different schemes need recorded keys, which a new cluster lacks. A member that joins gets
+        // them from any member with its own scheme.
+        let others = self
+            .members
+            .iter()
+            .filter(|(name, _)| **name != self.listed_as);
+        let can_join = !self.may_format
+            && self.peer_urls.iter().all(has_own_scheme)
+            && others.flat_map(|(_, urls)| urls).any(has_own_scheme);
         let mut urls = self.members.values().flatten();
-        if let Some(other) = urls.find(|url| is_https(url) != is_tls) {
+        if let Some(other) = urls.find(|url| !can_join && !has_own_scheme(url)) {
             return Err(UsageError::new(format!(
                 "{} has {other}, but --listen-peer-urls is {}; all members must use the same \
                  scheme",
@@ -297,13 +309,6 @@ pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<String>>, UsageE
 
 fn tls(flags: &Flags, listen: &[String], warnings: &mut Warnings) -> Result<PeerTls, UsageError> {
     let refused = |why: String| Err(UsageError::new(why));
-    let https_count = listen.iter().filter(|url| is_https(url)).count();
-    if https_count != 0 && https_count != listen.len() {
-        let urls = listen.join(",");
-        return refused(format!(
-            "--listen-peer-urls: {urls}: cannot mix http and https"
-        ));
-    }
     let pair = pair(flags, "peer-")?;
     let legacy_ca_file = flags.path("peer-ca-file");
     let client_cert_auth = flags.is_on("peer-client-cert-auth") || legacy_ca_file.is_some();
@@ -317,7 +322,7 @@ fn tls(flags: &Flags, listen: &[String], warnings: &mut Warnings) -> Result<Peer
         given("peer-crl-file"),
     ]);
     let auto_tls = flags.is_on("peer-auto-tls");
-    if https_count == 0 {
+    if !listen.iter().any(|url| is_https(url)) {
         // A proxy has no peers. It uses the peer TLS flags to verify members.
         if proxy::is_wanted(flags) {
             return Ok(PeerTls::SelfMade);

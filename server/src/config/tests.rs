@@ -404,7 +404,7 @@ fn contradictory_peer_tls_flags_are_refused() {
     );
     check_refused(
         &["--listen-peer-urls=https://127.0.0.1:1,http://127.0.0.1:2"],
-        "--listen-peer-urls: https://127.0.0.1:1,http://127.0.0.1:2: cannot mix http and https",
+        "--listen-peer-urls is https: set --peer-cert-file and --peer-key-file, or --peer-auto-tls",
     );
     for flag in [
         "--peer-trusted-ca-file=ca",

@@ -10,7 +10,7 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_core::replica::Impairment;
-use quorate_runtime::{BackupKind, Node, forced_from};
+use quorate_runtime::{BackupKind, Node, PeerTls, forced_from};
 use tracing::error;
 
 use super::recent::CounterHistory;
@@ -25,6 +25,7 @@ const SNAPSHOT_FILE: &str = "last-snapshot";
 pub(crate) struct HealthInputs {
     snapshot_file: PathBuf,
     pub(crate) requires_certificates: OnceLock<bool>,
+    pub(crate) has_peer_certificates: OnceLock<bool>,
     /// A timeline with writes that this cluster lacks. The backup sets it through `PUT /admin/log`.
     pub(crate) lost_timeline: Mutex<Option<String>>,
     /// If `--force-new-cluster` created this cluster: the ID of the cluster that it replaced, and
@@ -53,6 +54,8 @@ impl HealthInputs {
         let has_ca = (options.client_tls.as_ref()).is_some_and(|tls| tls.trusted_ca.is_some());
         let is_required = has_ca && options.listen.iter().all(Listen::is_https);
         self.requires_certificates.get_or_init(|| is_required);
+        self.has_peer_certificates
+            .get_or_init(|| options.cluster.tls != PeerTls::SelfMade);
         self.doubts
             .get_or_init(|| options.extended().doubts.clone());
         let key = options.extended().v3.jwt_key.as_ref();

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::support::authority::{self, Authority, Pair, expired};
-use crate::support::cluster::{Cluster, wait_for_value, write};
+use crate::support::cluster::{Cluster, free_port, wait_for_value, write};
+use crate::support::ctl::with_cluster;
 use crate::support::workload::{Kind, Workload};
 
 fn install_certificate(cluster: &Cluster, member: usize, (cert, key): Pair) {
@@ -123,4 +124,32 @@ async fn an_unverified_peer_is_refused_and_logged() {
     cluster.run(suspect);
     cluster.expect_exit(suspect, 1).await;
     write(&cluster, "on").await;
+}
+
+#[tokio::test]
+async fn peer_tls_is_turned_on_and_off_one_member_at_a_time() {
+    let (mut cluster, ctl) = with_cluster(3, &[]).await;
+    let certificates = cluster.peer_tls_flags("peers");
+    for scheme in ["https", "http"] {
+        for member in 0..3 {
+            let url = format!("{scheme}://{}", cluster.peer_address(member));
+            let status = cluster.get(member, "/admin/status").await.document();
+            let id = status["id"].as_str().expect("an ID");
+            ctl.ok(&format!("--total-timeout=60s member update {id} {url}"))
+                .await;
+            let mut flags = vec![format!("--listen-peer-urls={url}")];
+            if scheme == "https" {
+                flags.extend(certificates.clone());
+                flags[0] += &format!(",http://{}", free_port());
+            }
+            cluster.set_flags(member, flags);
+            write(&cluster, id).await;
+            restart(&mut cluster, member, id).await;
+            let is_reported = async || {
+                let doctor = ctl.spawn("doctor --min-free-disk=0").finish().await;
+                doctor.code == Some(0) && doctor.stdout.contains("mix http and") == (member < 2)
+            };
+            cluster.eventually("doctor passes", is_reported).await;
+        }
+    }
 }

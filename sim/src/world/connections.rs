@@ -3,7 +3,8 @@
 //! A connection is made when a node starts or a message arrives, and each direction is admitted on
 //! its own. The connection of a removed member stays open, so that the replica must ignore it too.
 //!
-//! * **I1.** A peer is refused as removed only if its removal is committed.
+//! * **I1.** A peer is refused as removed only if its removal is committed. Without a
+//!   certificate, only a peer that the membership lists is admitted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -172,6 +173,17 @@ impl Transport<'_> {
         // Stands in for a real hello's MAC of the sender's identity under the secret.
         let voucher = secret.map(|secret| (secret, id));
         let is_vouched = |secret, id: &PeerId| voucher == Some((secret, *id));
+        if !connections.directory.peers.contains_key(&id.node) {
+            hello.lacks_certificate = true;
+            let is_refused = connections.roster.admit(&hello, is_vouched).peer.is_err();
+            ensure(is_refused, "I1", &[from, to], || {
+                format!("n{to} admits the unlisted n{from} without a certificate")
+            })?;
+        }
+        // Each restart turns a member's certificates on or off.
+        let mut entries = connections.roster.entries().iter();
+        hello.lacks_certificate = incarnation % 2 == 1
+            && entries.any(|it| it.id == Some(id) && it.may_lack_certificate());
         match connections.roster.admit(&hello, is_vouched).peer {
             Ok(handle) => connections.admitted[from] = Some((incarnation, handle)),
             Err(Rejection::Removed(_)) => self.report_removal(from, to)?,

@@ -330,3 +330,49 @@ async fn hosts_that_are_not_valid_server_names_are_dialed_and_verified() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_certificate_only_a_member_listed_with_http_and_its_key_connects() {
+    let ca = Ca::new("ca");
+    let files = Files::new(&ca, &ca.sign(|_| {}));
+    // The scheme of A's URL, whether A has its recorded key and disk ID, and B's refusal.
+    for (scheme, has_key, has_disk, refusal) in [
+        ("http", true, true, None),
+        ("http", false, true, Some("identity")),
+        ("http", false, false, Some("identity")),
+        ("https", true, true, Some("tls_unknown_ca")),
+    ] {
+        let (mut a, mut b) = (Member::new("a").with_disk(1), Member::new("b"));
+        a.options.me.peer_urls = vec![format!("{scheme}://{}", a.address())];
+        b.options.tls = files.tls();
+        let record = record(&[&a, &b]);
+        if !has_key {
+            let impostor = Member::new("a").with_disk(if has_disk { 1 } else { 2 });
+            a = Member {
+                socket: a.socket,
+                ..impostor
+            };
+        }
+        a.start_initialized(&record);
+        b.start_initialized(&record);
+        let incoming = dial(
+            &a.transport().network,
+            &a.first_peer(),
+            "127.0.0.1",
+            b.address(),
+        )
+        .await;
+        let reason = match incoming.map(drop) {
+            Err(Failure::RefusedByPeer(refusal)) => refusal.reason.label(),
+            other => panic!("the listener must require a certificate: {other:?}"),
+        };
+        assert_eq!(reason, "tls_no_certificate");
+        if let Some(reason) = refusal {
+            b.wait_refused(reason, "this").await;
+            assert_eq!(b.first_peer().slots().links().count(), 0);
+        } else {
+            check_connected(&mut a, &mut b, &record).await;
+            assert_eq!(b.refused("tls_no_certificate", "this"), 0);
+        }
+    }
+}

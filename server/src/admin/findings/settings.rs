@@ -40,7 +40,12 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         }));
     }
     findings.extend(shared.into_iter().map(|(cause, fix)| warning(cause, fix)));
-    let differences = [token_keys(survey), request_limits(survey), clocks(survey)];
+    let differences = [
+        token_keys(survey),
+        request_limits(survey),
+        clocks(survey),
+        peer_schemes(survey),
+    ];
     findings.extend(differences.into_iter().flatten());
     findings
 }
@@ -108,6 +113,28 @@ fn token_keys(survey: &Survey) -> Option<Finding> {
         Severity::Warning
     };
     Some(Finding::problem(severity, "settings", cause, fix))
+}
+
+fn peer_schemes(survey: &Survey) -> Option<Finding> {
+    let members = survey.reports.iter().map(|it| &it.member);
+    let has = |member: &Member, scheme| member.peer_urls.iter().any(|it| it.starts_with(scheme));
+    let plain = Vec::from_iter(
+        members
+            .clone()
+            .filter(|it| has(it, "http:"))
+            .map(Member::label),
+    );
+    let uses_tls = members.clone().any(|it| has(it, "https:"))
+        || survey.running().any(|(_, it)| it.has_peer_certificates);
+    (uses_tls && !plain.is_empty() && survey.reports.len() > 1).then(|| {
+        let cause = format!(
+            "the peers mix http and https, so no certificate is required of {}",
+            plain.join(", ")
+        );
+        let fix = "finish the change on every member, including `quoratectl member update`";
+        let fix = Remedy::CorrectSettings.with(fix, "docs/security.md#turn-peer-tls-on-or-off");
+        Finding::warning("settings", cause, fix)
+    })
 }
 
 fn clocks(survey: &Survey) -> Option<Finding> {
