@@ -157,7 +157,6 @@ impl Server {
             options.data_dir = swap.data_dir();
             state = DirectoryState::read(&options.data_dir)?;
         }
-        let options = &options;
 
         let is_initialized = state.is_initialized;
         // A forced restore needs no other member, so it skips discovery too.
@@ -168,11 +167,13 @@ impl Server {
             );
         } else if !is_proxy && !is_forced_restore && swap.is_none() {
             options.check_data_dir()?;
+            options.cluster.adopt_listed_urls();
             options.cluster.check_founders()?;
             if options.extended().force_new_cluster {
                 warn!("ignoring --force-new-cluster: the data directory is not initialized");
             }
         }
+        let options = &options;
 
         // Listen before bootstrap, which can wait indefinitely, so that probes get a response.
         let client_tls = options.client_tls.as_ref();

@@ -45,6 +45,7 @@ pub struct Cluster {
     /// The peer TLS configuration.
     pub tls: PeerTls,
     origins: Origins,
+    has_default_peer_urls: bool,
     pub(super) extended: Extended,
     pub(crate) statefulset: Option<StatefulSet>,
     /// The service for [`BootstrapMethod::Discovery`], if it uses the v3 API.
@@ -106,6 +107,7 @@ impl Cluster {
             listen: listens("listen-peer-urls", listen_urls.clone())?,
             listen_urls,
             origins: flags.origins(),
+            has_default_peer_urls: !flags.is_given("initial-advertise-peer-urls"),
             extended: Extended::check(flags, warnings)?,
         })
     }
@@ -118,6 +120,22 @@ impl Cluster {
         }
         let checked = self.check_listed().and_then(|()| self.check_urls());
         checked.map_err(|error| self.origins.name(error))
+    }
+
+    /// Advertises the URLs that `--initial-cluster` has for this member, if the default would be
+    /// refused and the member listens on every address at their ports.
+    pub(crate) fn adopt_listed_urls(&mut self) {
+        let is_served = |url: &String| {
+            let mut wildcards = self.listen_urls.iter().filter(|it| is_wildcard(it));
+            wildcards.any(|it| it.rsplit(':').next() == url.rsplit(':').next())
+        };
+        if self.has_default_peer_urls
+            && let Some(listed) = self.members.get(&self.name)
+            && listed.iter().all(is_served)
+            && self.check_listed().is_err()
+        {
+            self.peer_urls = listed.clone();
+        }
     }
 
     /// Returns a copy with the discovered initial `members`. `listed_as` is this member's key among

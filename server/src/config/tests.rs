@@ -14,6 +14,7 @@ mod exposure;
 mod files;
 mod mistakes;
 mod monitoring;
+mod peer_urls;
 mod reference;
 mod tls;
 mod v3;
