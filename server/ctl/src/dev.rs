@@ -212,7 +212,8 @@ async fn supervise(
             &["NAME", "PID", "CLIENT URL", "LOG"],
             &rows.collect::<Vec<_>>(),
         );
-        outln!("\nThe cluster is ready; Ctrl-C stops it. In another shell:");
+        outln!("\nWith ETCDCTL_API=3, `get` and `watch` behave as in etcdctl 3.");
+        outln!("The cluster is ready; Ctrl-C stops it. In another shell:");
         outln!("export ETCDCTL_ENDPOINTS={endpoints}");
     }
     while let Some(Ok(exit)) = exits.join_next().await {

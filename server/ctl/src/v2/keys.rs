@@ -11,7 +11,7 @@ use quorate_client::v3::KeyRange;
 use crate::client::{Client, Request};
 use crate::error::{Error, Result, required};
 use crate::event::{Event, Node};
-use crate::options::{Format, Options};
+use crate::options::{Format, Options, Selection};
 use crate::output::{self, outln};
 
 #[derive(Subcommand)]
@@ -88,9 +88,9 @@ pub(crate) enum Command {
 pub(crate) struct Key {
     /// Path of the key or directory
     key: Option<String>,
-    // etcdctl ignores surplus arguments.
+    // etcdctl ignores surplus arguments. In v3, the first is the end of a range.
     #[arg(hide = true)]
-    _surplus: Vec<OsString>,
+    surplus: Vec<OsString>,
 }
 
 #[derive(Args)]
@@ -132,7 +132,16 @@ pub(crate) struct Directory {
 impl Command {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         let client = Client::connect(options).await?;
-        let event = client.keys(self.request()?).await?;
+        let event = match (client.keys(self.request()?).await, &self) {
+            (Err(error), Self::Get { key, .. })
+                if error.code().is_some()
+                    && !error.is_transient()
+                    && key.is_in_v3(&client).await =>
+            {
+                return Err(Error::needs_v3());
+            }
+            (result, _) => result?,
+        };
         if matches!(self, Self::Get { .. }) && event.node.dir {
             return Err(Error::plain(format!("{}: is a directory", event.node.key)));
         }
@@ -207,6 +216,28 @@ impl Command {
 impl Key {
     pub(crate) fn path(&self) -> Result<&str> {
         required(self.key.as_deref(), "key required")
+    }
+
+    /// Whether the same line would find a key in v3, which has keys that v2 cannot name.
+    async fn is_in_v3(&self, client: &Client) -> bool {
+        let options = client.options();
+        let is_open_to_v3 = options.selection == Selection::None && options.v3_fallback.is_some();
+        let Some(key) = self
+            .key
+            .as_ref()
+            .filter(|_| is_open_to_v3 && client.is_quorate())
+        else {
+            return false;
+        };
+        let mut request = KeyRange::single(key.as_bytes()).request();
+        request.count_only = true;
+        if let Some(end) = self.surplus.first() {
+            request.range_end = end.as_encoded_bytes().to_vec().into();
+        }
+        let Ok(v3) = options.v3_client().await else {
+            return false;
+        };
+        v3.call(request).await.is_ok_and(|it| it.count > 0)
     }
 }
 

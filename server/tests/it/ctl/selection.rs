@@ -381,3 +381,19 @@ async fn auth_enable_needs_an_explicit_api_if_its_flags_are_v2_only() {
     ctl.rejects("--json auth enable", "--api v3").await;
     assert!(ctl.ok("auth status").await.contains("false"));
 }
+
+#[tokio::test]
+async fn a_key_that_only_v3_has_is_found_unless_v2_is_selected() {
+    let (_server, ctl) = with_server(&[]).await;
+    for key in ["foo", "/a//b", "/dir/"] {
+        ctl.ok(&format!("put {key} bar")).await;
+        assert_eq!(ctl.ok(&format!("get {key}")).await, format!("{key}\nbar\n"));
+    }
+    assert_eq!(ctl.ok("get f g").await, "foo\nbar\n");
+    ctl.request_fails("get missing", "Key not found").await;
+    ctl.request_fails("--api v2 get foo", "Key not found").await;
+    let index = ctl.set("/foo").await;
+    assert_eq!(ctl.ok("get foo").await, ctl.ok("--api v2 get /foo").await);
+    let watch = format!("watch foo --after-index {}", index - 1);
+    ctl.warns(&watch, "ETCDCTL_API=3").await;
+}
