@@ -2,10 +2,11 @@
 //! whenever the files' contents have changed.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
-use quorate_tls::{PemFile, Source, Verifier};
+use quorate_tls::{AnyServer, PemFile, Source, Verifier};
 use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 
 use crate::dial::Dialer;
@@ -37,6 +38,18 @@ pub struct Connector {
 /// Reads the files of `trust` once, for a client that does not reload them.
 pub fn tls_config(trust: &Trust) -> Result<ClientConfig, String> {
     let verifier = Verifier::new(&PemFile::read_ca(trust.trusted_ca.as_deref(), "--ca-file")?)?;
+    config_with(verifier, trust)
+}
+
+/// Like [`tls_config`], but accepts any server certificate.
+pub fn unverified_tls_config(trust: &Trust) -> Result<ClientConfig, String> {
+    let mut config = config_with(Verifier::default(), trust)?;
+    let verifier = Arc::new(AnyServer::default());
+    config.dangerous().set_certificate_verifier(verifier);
+    Ok(config)
+}
+
+fn config_with(verifier: Verifier, trust: &Trust) -> Result<ClientConfig, String> {
     let pair = match &trust.pair {
         Some((cert, key)) => Some(PemFile::read(cert)?.with_key(&PemFile::read(key)?)?),
         None => None,
@@ -84,6 +97,12 @@ impl Source for Connector {
             Some([cert, key]) => Some(cert.with_key(key)?),
             None => None,
         };
+        build_http_client(self.dialer(), verifier, pair, &self.tls_versions)
+    }
+}
+
+impl Connector {
+    pub(crate) fn dialer(&self) -> Dialer {
         let mut http = HttpConnector::new_with_resolver(Hosts::default());
         http.set_connect_timeout(self.dial_timeout);
         // Drop the connection if sent data stays unacknowledged this long; see `tcp(7)`.
@@ -93,7 +112,6 @@ impl Source for Connector {
         http.set_keepalive_interval(Some(KEEPALIVE));
         http.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
         http.set_nodelay(true);
-        let dialer = Dialer::for_members(http);
-        build_http_client(dialer, verifier, pair, &self.tls_versions)
+        Dialer::for_members(http)
     }
 }

@@ -18,10 +18,10 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::attempt::{AttemptError, ResponseBody};
-use crate::connector::{Connector, Trust};
+use crate::connector::{Connector, Trust, tls_config, unverified_tls_config};
 use crate::endpoints::{Endpoints, Url};
 use crate::headers;
-use crate::http1::is_quorate;
+use crate::http1::{HttpClient, is_quorate, with_tls};
 use crate::http3::Http3Client;
 use crate::outgoing::{Outgoing, is_probe};
 use crate::pin::{ClusterPin, FRESH_FOR, TwoClusters};
@@ -57,6 +57,8 @@ pub struct Failover {
     endpoints: Mutex<Endpoints>,
     is_quorate: AtomicBool,
     request_ids: Arc<RequestIds>,
+    /// Replaces the client of `connector`.
+    unverified: Option<Arc<HttpClient>>,
     response_timeout: Duration,
     /// Added to every request, so that a proxy can detect loops.
     via: Option<HeaderValue>,
@@ -104,14 +106,24 @@ impl Failover {
         ))
     }
 
+    /// Accepts any server certificate. It must precede [`Self::use_http3`], and fails like it.
+    pub fn skip_verification(&mut self) -> Result<(), String> {
+        let connector = self.connector.source();
+        let tls = unverified_tls_config(&connector.trust)?;
+        self.unverified = Some(Arc::new(with_tls(connector.dialer(), tls)));
+        Ok(())
+    }
+
     /// Sends every request over HTTP/3, without falling back to TCP. Fails like [`Self::new`].
     pub fn use_http3(&mut self) -> Result<(), String> {
         // Dialing times out before the request does, which shows that nothing was sent.
         let dial_timeout = self.response_timeout.mul_f64(0.9);
-        self.http3 = Some(Http3Client::new(
-            &self.connector.source().trust,
-            dial_timeout,
-        )?);
+        let trust = &self.connector.source().trust;
+        let tls = match self.unverified {
+            Some(_) => unverified_tls_config(trust)?,
+            None => tls_config(trust)?,
+        };
+        self.http3 = Some(Http3Client::new(tls, dial_timeout)?);
         Ok(())
     }
 
@@ -125,6 +137,7 @@ impl Failover {
         Self {
             connector,
             http3: None,
+            unverified: None,
             endpoints: Mutex::new(Endpoints::new(failure_wait)),
             is_quorate: AtomicBool::new(false),
             request_ids: Arc::new(RequestIds::new()),
@@ -331,7 +344,10 @@ impl Failover {
         if let Some(http3) = &self.http3 {
             return Box::pin(http3.request(request)).await;
         }
-        let client = self.connector.current();
+        let client = self
+            .unverified
+            .clone()
+            .unwrap_or_else(|| self.connector.current());
         let is_tls = request.uri().scheme_str() == Some("https");
         let mut attempts_left = if is_tls { UNSENT_ATTEMPTS_MAX } else { 1 };
         let result = loop {

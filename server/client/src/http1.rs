@@ -27,16 +27,22 @@ pub fn carrier(
     pair: Option<Arc<SingleCertAndKey>>,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<HttpClient, String> {
-    let tls = tls_config(verifier, pair, versions)?;
+    Ok(with_tls(
+        dialer.into(),
+        tls_config(verifier, pair, versions)?,
+    ))
+}
+
+pub(crate) fn with_tls(dialer: Dialer, tls: ClientConfig) -> HttpClient {
     let https = HttpsConnectorBuilder::new()
         .with_tls_config(tls)
         .https_or_http()
         .with_server_name_resolver(server_name)
         .enable_http1()
-        .wrap_connector(dialer.into());
-    Ok(Client::builder(TokioExecutor::new())
+        .wrap_connector(dialer);
+    Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
-        .build(https))
+        .build(https)
 }
 
 /// The TLS settings of a client that checks servers with `verifier` and presents `pair`.

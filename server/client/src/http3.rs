@@ -23,7 +23,6 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use crate::attempt::{AttemptError, ResponseBody};
-use crate::connector::{Trust, tls_config};
 use crate::dial::socket_path;
 use crate::quic::{WINDOW_BYTES, transport_config, varint};
 use crate::sync::lock;
@@ -46,8 +45,10 @@ struct Connection {
 }
 
 impl Http3Client {
-    pub(super) fn new(trust: &Trust, dial_timeout: Duration) -> Result<Self, String> {
-        let mut tls = tls_config(trust)?;
+    pub(super) fn new(
+        mut tls: rustls::ClientConfig,
+        dial_timeout: Duration,
+    ) -> Result<Self, String> {
         tls.alpn_protocols = vec![b"h3".to_vec()];
         let tls = QuicClientConfig::try_from(tls).map_err(|error| error.to_string())?;
         let mut config = ClientConfig::new(Arc::new(tls));

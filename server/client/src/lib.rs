@@ -40,7 +40,7 @@ mod watch;
 pub use api_client::{ApiClient, ApiResponse};
 pub use attempt::{AttemptError, ResponseBody};
 pub use backoff::Backoff;
-pub use connector::{Connector, Trust, tls_config};
+pub use connector::{Connector, Trust, tls_config, unverified_tls_config};
 pub use endpoints::Endpoints;
 pub use failover::{Failover, SendError};
 pub use grpc::{GrpcClient, GrpcSettings};

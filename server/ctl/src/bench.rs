@@ -159,6 +159,7 @@ impl Bench {
         };
         let mut target = Target::new(endpoints, api, &prefix);
         target.trust = options.trust()?;
+        target.grpc.skips_verification = options.grpc.skips_verification;
         target.timeout = options.total_timeout;
         target.credentials = options.credentials()?;
         Ok(target)

@@ -1,9 +1,10 @@
 //! Defines the command line of the v2 commands and of quorate's own commands.
 
-use clap::{Arg, Parser, Subcommand};
+use clap::{Arg, ArgAction, Parser, Subcommand};
 
 use crate::options::{Options, WRITE_OUT};
 use crate::v2::{auth, health, keys, watch};
+use crate::v3_flags::V3Flags;
 use crate::{
     backup, bench, dev, doctor, du, export, history, import, limit, lock, member, purge, rollout,
     snapshot, top, tree, undo,
@@ -12,7 +13,7 @@ use crate::{
 /// Command-line client for quorate and etcd
 #[derive(Parser)]
 #[command(name = "quoratectl", args_override_self = true)]
-#[command(mut_subcommands = with_write_out)]
+#[command(mut_subcommands = with_late_flags)]
 pub(crate) struct Cli {
     /// Print the version
     #[arg(short, long)]
@@ -21,6 +22,8 @@ pub(crate) struct Cli {
     pub(crate) command: Option<Command>,
     #[command(flatten)]
     pub(crate) options: Options,
+    #[command(flatten)]
+    pub(crate) v3_flags: V3Flags,
 }
 
 #[derive(Subcommand)]
@@ -90,16 +93,23 @@ pub(crate) enum Command {
     Completion { shell: clap_complete::Shell },
 }
 
-/// Lets `-w` follow a command that etcdctl lacks. If the flag were global, a v3 line such as
-/// `get a -w json` would become valid in v2.
-fn with_write_out(command: clap::Command) -> clap::Command {
+/// Lets `-w` and the discovery flags follow a command that etcdctl lacks. If they were global, a v3
+/// line such as `get a -w json` would become valid in v2.
+fn with_late_flags(command: clap::Command) -> clap::Command {
     match command.get_name() {
-        "snapshot" => command.mut_subcommand("convert", with_write_out),
+        "snapshot" => command.mut_subcommand("convert", with_late_flags),
         "tree" | "history" | "undo" | "status" | "doctor" | "top" | "du" | "limit" | "purge"
         | "backup" | "export" | "import" | "bench" | "dev" | "convert" => {
             // clap copies the value of a global flag up to `Options`.
-            let flag = Arg::new("write_out").long("write-out").short('w');
-            command.arg(flag.value_parser(WRITE_OUT).global(true).hide(true))
+            let flag = |id, long| Arg::new(id).long(long).global(true).hide(true);
+            command.args([
+                flag("write_out", "write-out")
+                    .short('w')
+                    .value_parser(WRITE_OUT),
+                flag("discovery_srv", "discovery-srv"),
+                flag("discovery_srv_name", "discovery-srv-name"),
+                flag("insecure_discovery", "insecure-discovery").action(ArgAction::SetTrue),
+            ])
         }
         _ => command,
     }

@@ -294,7 +294,7 @@ impl Client {
         let headers = if self.is_downgrade(url) {
             HeaderMap::new()
         } else {
-            self.headers.clone()
+            self.headers_for(&request.target)
         };
         let outgoing = request.into_outgoing(headers)?.with_timeout(limit);
         let response = if outgoing.method == Method::GET {
@@ -314,9 +314,23 @@ impl Client {
     ) -> Option<ResumingWatch> {
         self.failover.is_quorate().then(|| {
             let failover = Arc::clone(&self.failover);
-            ResumingWatch::new(failover, path, recursive, self.headers.clone(), since)
-                .with_heartbeat(WATCH_HEARTBEAT)
+            ResumingWatch::new(
+                failover,
+                path,
+                recursive,
+                self.headers_for("/v2/keys"),
+                since,
+            )
+            .with_heartbeat(WATCH_HEARTBEAT)
         })
+    }
+
+    /// v2's keys refuse a token, even where they would serve a guest.
+    fn headers_for(&self, target: &str) -> HeaderMap {
+        if self.options.username.is_none() && target.starts_with("/v2/keys") {
+            return HeaderMap::new();
+        }
+        self.headers.clone()
     }
 
     fn prepare(&self, request: Request) -> Result<(Outgoing, Instant)> {
@@ -329,7 +343,8 @@ impl Client {
             .options
             .timeout
             .max(request.timeout.unwrap_or_default() / 4);
-        let mut outgoing = request.into_outgoing(self.headers.clone())?;
+        let headers = self.headers_for(&request.target);
+        let mut outgoing = request.into_outgoing(headers)?;
         self.failover.assign_id(&mut outgoing);
         let has_no_alternative = !self.retries && self.seeds.len() == 1;
         if has_no_alternative || !self.failover.is_repeatable(&outgoing) {

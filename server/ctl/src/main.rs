@@ -69,6 +69,7 @@ mod tree;
 mod undo;
 mod v2;
 mod v3;
+mod v3_flags;
 
 use std::env;
 use std::io::{self, IsTerminal as _};
@@ -182,6 +183,7 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
             );
         }
         options = cli.options.with_environment(!is_etcdctl_v2);
+        cli.v3_flags.apply(&mut options, !is_etcdctl_v2);
         options.selection = selection;
         options.pin = command.is_pinned().then(ClusterPin::default);
         // These print JSON only for `--json`, like etcdctl's commands, but are not among them.
@@ -195,7 +197,11 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
         if let Some(urls) = options.implied_https().filter(|_| v3.is_none())
             && !client::Client::responds(&options).await
         {
-            options.endpoints = Some(urls);
+            let given = options.endpoints.replace(urls);
+            // A member at the default endpoint may just be down, and return without TLS.
+            if given.is_none() && !client::Client::responds(&options).await {
+                options.endpoints = None;
+            }
         }
         match command.run(&options).await {
             Err(error) if error.is_needs_v3() && v3.is_some() => {}

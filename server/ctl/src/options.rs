@@ -131,17 +131,26 @@ pub(crate) struct Options {
     pub(crate) username: Option<String>,
     #[arg(long, global = true, hide = true)]
     pub(crate) password: Option<String>,
-    /// Time to wait for one member before trying the next
-    #[arg(long, global = true, default_value = "2s", value_parser = parse_timeout)]
-    #[arg(visible_alias = "dial-timeout")]
-    pub(crate) timeout: Duration,
-    /// Time limit for a request, including its retries
-    #[arg(long, global = true, default_value = "5s", value_parser = parse_timeout)]
-    #[arg(visible_alias = "command-timeout")]
-    pub(crate) total_timeout: Duration,
+    /// Time to wait for one member before trying the next [default: 2s]
+    #[arg(id = "timeout", long = "timeout", global = true, value_parser = parse_timeout)]
+    #[arg(visible_alias = "dial-timeout", value_name = "TIMEOUT")]
+    pub(crate) timeout_flag: Option<Duration>,
+    /// Time limit for a request, including its retries [default: 5s]
+    #[arg(id = "total_timeout", long = "total-timeout", global = true)]
+    #[arg(value_parser = parse_timeout)]
+    #[arg(visible_alias = "command-timeout", value_name = "TIMEOUT")]
+    pub(crate) total_timeout_flag: Option<Duration>,
     /// Print requests as curl commands on stderr
     #[arg(long, global = true)]
     pub(crate) debug: bool,
+    /// The two timeouts in effect.
+    #[arg(skip)]
+    pub(crate) timeout: Duration,
+    #[arg(skip)]
+    pub(crate) total_timeout: Duration,
+    /// Whether a flag other than a TLS file makes `HOST:PORT` mean https.
+    #[arg(skip)]
+    pub(crate) prefers_tls: bool,
     /// Whether to print the prompt for a piped password on stdout, as etcdctl's commands do.
     #[arg(skip)]
     pub(crate) echoes_prompts: bool,
@@ -166,6 +175,9 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
+    pub(crate) const TOTAL_TIMEOUT: Duration = Duration::from_secs(5);
+
     /// Fills unset flags from the environment, in etcdctl's order of precedence. With `reads_v3`,
     /// the variables of etcdctl v3 count as a last resort.
     pub(crate) fn with_environment(self, reads_v3: bool) -> Self {
@@ -222,8 +234,9 @@ impl Options {
 
     /// The endpoints as v3 commands read them, if that differs: TLS flags make `HOST:PORT` https.
     pub(crate) fn implied_https(&self) -> Option<String> {
-        let has_tls = self.ca_file.is_some() || self.cert_file.is_some();
-        let list = self.endpoints.as_ref();
+        let has_tls = self.ca_file.is_some() || self.cert_file.is_some() || self.prefers_tls;
+        let default = self.uses_default_endpoints().then_some("127.0.0.1:2379");
+        let list = self.endpoints.as_deref().or(default);
         let list =
             list.filter(|it| has_tls && !it.contains("://") && socket_endpoint(it).is_none())?;
         let hosts = list.trim_matches(',').split(',');
@@ -369,6 +382,9 @@ impl Options {
 
     pub(crate) fn failover(&self) -> Result<Failover> {
         let mut failover = Failover::new(self.trust()?, self.timeout).map_err(Error::plain)?;
+        if self.grpc.skips_verification {
+            failover.skip_verification().map_err(Error::plain)?;
+        }
         if self.http3 {
             failover.use_http3().map_err(Error::plain)?;
         }
@@ -404,11 +420,15 @@ impl Options {
     }
 
     pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>> {
-        let Some((user, password)) = self.credentials()? else {
-            return Ok(None);
+        let text = match (self.credentials()?, &self.token) {
+            (Some((user, password)), _) => {
+                format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
+            }
+            (None, Some(token)) => token.clone(),
+            (None, None) => return Ok(None),
         };
-        let encoded = STANDARD.encode(format!("{user}:{password}"));
-        let mut header = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64");
+        let mut header = HeaderValue::try_from(text)
+            .map_err(|_| Error::new("--auth-jwt-token has a character that no token has"))?;
         header.set_sensitive(true);
         Ok(Some(header))
     }

@@ -13,6 +13,7 @@ use crate::error::{Error, Result, exit};
 use crate::options::{Selection, variable};
 use crate::output::outln;
 use crate::program::{is_drop_in, program_name};
+use crate::v3_flags::V3Flags;
 use crate::{go_flags, help, v3};
 
 pub(crate) struct Invocation {
@@ -151,6 +152,7 @@ fn take_api_flag(arguments: &mut Vec<OsString>) -> Option<&'static str> {
 /// Whether a line that is valid in both sets goes to v2 first.
 fn keeps_v2(v2: &Cli, selection: Selection, arguments: &[OsString]) -> bool {
     match selection {
+        _ if V3Flags::are_among(arguments) => false,
         Selection::None | Selection::V2 => true,
         // Backup jobs that run `quoratectl snapshot` with `ETCDCTL_API=3` must keep getting
         // quorate's file format, which the v2 form writes. Only a program named `etcdctl` switches

@@ -10,7 +10,7 @@ use bytes::{Buf as _, BytesMut};
 use http::Uri;
 use httparse::Status;
 use quorate_client::dial::{self, Socket};
-use quorate_client::{tcp, tls_config};
+use quorate_client::{tcp, tls_config, unverified_tls_config};
 use quorate_util::DnsCache;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -37,7 +37,12 @@ impl Endpoint {
             .host()
             .ok_or_else(|| io::Error::other("the URL has no host"))?;
         let (tls, default_port) = if dial::uses_tls(url) {
-            let config = tls_config(&target.trust).map_err(io::Error::other)?;
+            let config = if target.grpc.skips_verification {
+                unverified_tls_config(&target.trust)
+            } else {
+                tls_config(&target.trust)
+            };
+            let config = config.map_err(io::Error::other)?;
             (
                 Some((Arc::new(config).into(), dial::server_name(&uri)?)),
                 443,

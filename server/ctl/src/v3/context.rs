@@ -12,11 +12,9 @@ use super::print::{Format, Printer};
 use crate::error::{Error, Result, exit};
 use crate::options::{Options, parse_timeout, path_or_empty, socket_endpoint, variable};
 use crate::program::OutputVersion;
+use crate::v3_flags::PING_INTERVAL_MIN;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
-
-/// etcd closes connections that ping more often, so gRPC's Go client has this minimum too.
-const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Args, Clone, Default)]
 #[command(next_help_heading = "Global options")]
@@ -190,8 +188,8 @@ impl Globals {
             username: self.username,
             password: self.password,
             token: self.auth_jwt_token,
-            timeout: self.timeout.unwrap_or(Duration::from_secs(2)),
-            total_timeout: self.total_timeout.unwrap_or(Duration::from_secs(5)),
+            timeout: self.timeout.unwrap_or(Options::TIMEOUT),
+            total_timeout: self.total_timeout.unwrap_or(Options::TOTAL_TIMEOUT),
             debug: self.debug,
             echoes_prompts: true,
             allows_colon_in_user: true,

@@ -397,3 +397,35 @@ async fn a_key_that_only_v3_has_is_found_unless_v2_is_selected() {
     let watch = format!("watch foo --after-index {}", index - 1);
     ctl.warns(&watch, "ETCDCTL_API=3").await;
 }
+
+#[tokio::test]
+async fn every_command_takes_the_connection_flags_and_variables_of_v3() {
+    let mut cluster = Cluster::new(1, &["--auto-tls"]);
+    let ctl = Ctl(cluster.addresses()[0].to_string());
+    let urls = ["listen", "advertise"].map(|it| format!("--{it}-client-urls=https://{}", ctl.0));
+    cluster.set_flags(0, urls.to_vec());
+    cluster.run_until_logged(0, "ready to serve").await;
+    let flags = "--insecure-skip-tls-verify --insecure-transport=false --keepalive-time=20s";
+    for line in [
+        "put /a 1",
+        "status",
+        "ls",
+        "du",
+        "history /",
+        "bench --requests=1",
+    ] {
+        ctl.ok(&format!("{line} {flags}")).await;
+        output_of(
+            ctl.command(line)
+                .env("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true"),
+        )
+        .await;
+    }
+    assert_eq!(ctl.ok(&format!("get /a {flags}")).await, "/a\n1\n");
+    ctl.fails(
+        "status --insecure-transport=false",
+        exit::NO_CONNECTION,
+        "certificate",
+    )
+    .await;
+}
