@@ -99,7 +99,7 @@ pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
 pub use storage::backup_ages::BackupKind;
 pub use storage::directory::disk_id;
-pub use storage::directory::offline::read_stopped;
+pub use storage::directory::offline::{read_maybe_running, read_stopped};
 pub use storage::directory::restore::{RestoreOptions, is_restored, restore, restore_with};
 pub use storage::directory::state::{
     DirectoryState, bootstrap_token, is_formatted, is_initialized,

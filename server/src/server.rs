@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -148,6 +149,7 @@ impl Server {
 
     async fn start_backend(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
         let is_proxy = options.proxy.is_wanted;
+        refuse_backup_directory(&options.data_dir)?;
         let state = (!is_proxy).then(|| DirectoryState::read(&options.data_dir));
         let mut state = state.transpose()?.unwrap_or_default();
         // If `--data-dir` is etcd's, the member runs on a converted copy in a subdirectory.
@@ -440,6 +442,19 @@ impl Serving {
         let set = deferred.set(tls);
         assert!(set.is_ok(), "TLS is configured only once");
     }
+}
+
+/// etcd starts on the output of `etcdctl backup`, but ours must be restored first.
+fn refuse_backup_directory(data_dir: &Path) -> Result<(), UsageError> {
+    let file = data_dir.join(quorate_backup::etcd::DIRECTORY_BACKUP);
+    if file.exists() && !quorate_runtime::is_formatted(data_dir) {
+        return Err(UsageError::new(format!(
+            "--data-dir holds a backup; run `quoratectl snapshot restore {} --data-dir NEW`, and \
+             start on that directory",
+            file.display()
+        )));
+    }
+    Ok(())
 }
 
 /// Logs the lines of etcd 3.5 that test fixtures and installers wait for.

@@ -1,4 +1,4 @@
-//! Reads the data directory of a stopped member without changing it.
+//! Reads the data directory of a member without changing it.
 
 use std::error::Error;
 use std::fs::{self, File, TryLockError};
@@ -19,6 +19,9 @@ use super::{BOOTSTRAP, DataDir, DirectoryContents, LOCK, classify, layout};
 use crate::error::StartError;
 use crate::storage::local_state::{LocalState, last_modified};
 
+/// How often to read the files of a running member, whose checkpoints may replace them.
+const LIVE_ATTEMPTS: usize = 10;
+
 /// Loads the state in the data directory at `path`, which may be read-only. Without a usable log,
 /// that is the last checkpoint. Blocks.
 ///
@@ -28,12 +31,55 @@ use crate::storage::local_state::{LocalState, last_modified};
 /// # Errors
 /// The member is running, the directory holds no data, or its checkpoint is corrupt.
 pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn Error>> {
+    check_formatted(path)?;
+    let lock = lock_shared(path)?.ok_or_else(|| {
+        format!(
+            "a member is running in {}; stop it, or save from its client URL with --allow-stale",
+            path.display()
+        )
+    })?;
+    read(path, lock, scratch)
+}
+
+/// Like [`read_stopped`], but the member may be running. The state then has every write that was in
+/// its log when this was called.
+///
+/// # Errors
+/// As for [`read_stopped`], or the member has changed the files during every attempt.
+#[doc(hidden)]
+pub fn read_maybe_running(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn Error>> {
+    check_formatted(path)?;
+    if let Some(lock) = lock_shared(path)? {
+        return read(path, lock, scratch);
+    }
+    let mut cause = String::new();
+    for _ in 0..LIVE_ATTEMPTS {
+        // A file that changes meanwhile looks corrupt or missing, so nothing is salvaged here.
+        cause = match read(path, File::open(path)?, scratch) {
+            Ok(state) if !state.is_truncated => return Ok(state),
+            Ok(state) => state.log_error.unwrap_or("its log is incomplete".into()),
+            Err(error) => error.to_string(),
+        };
+        let copy = scratch.join("tables");
+        if copy.exists() {
+            fs::remove_dir_all(copy)?;
+        }
+    }
+    let advice = "`snapshot save` reads from its client URL instead";
+    Err(format!("cannot read the files of the running member ({cause}); {advice}").into())
+}
+
+fn check_formatted(path: &Path) -> Result<(), Box<dyn Error>> {
     if !matches!(classify(path)?, DirectoryContents::Formatted) {
         return Err(format!("{} is not a quorate data directory", path.display()).into());
     }
+    Ok(())
+}
+
+fn read(path: &Path, lock: File, scratch: &Path) -> Result<LocalState, Box<dyn Error>> {
     let data_dir = DataDir {
         layout: layout(path),
-        _lock: lock_shared(path)?,
+        _lock: lock,
         _log_lock: None,
     };
     if !data_dir.is_restored()? {
@@ -77,20 +123,16 @@ pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn E
     Ok(state)
 }
 
-/// Keeps a member from starting while its directory is read.
-fn lock_shared(path: &Path) -> Result<File, Box<dyn Error>> {
+/// Keeps a member from starting while its directory is read. `None` if one is running.
+fn lock_shared(path: &Path) -> Result<Option<File>, Box<dyn Error>> {
     // A copy of a directory may lack the lock file. No member runs there, or it would exist.
     let lock = path.join(LOCK);
     let has_lock = fs::exists(&lock).map_err(|error| StartError::io("stat", &lock, error))?;
     let name = if has_lock { &lock } else { path };
     let file = File::open(name).map_err(|error| StartError::io("open", name, error))?;
     match file.try_lock_shared() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(format!(
-            "a member is running in {}; stop it, or save from its client URL with --allow-stale",
-            path.display()
-        )
-        .into()),
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(StartError::io("lock", name, error).into()),
     }
 }

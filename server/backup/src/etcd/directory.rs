@@ -28,6 +28,10 @@ use crate::format::Contents;
 /// The subdirectory of etcd's data directory that `--import-etcd-data` creates.
 pub const CONVERTED: &str = "quorate";
 
+/// The file that our `etcdctl backup` writes below `--backup-dir`. It is in `member`, as etcd's
+/// files would be, so that no release takes that directory for an empty data directory.
+pub const DIRECTORY_BACKUP: &str = "member/quorate.backup";
+
 const MINUTE_NANOS: i64 = 60_000_000_000;
 const DATABASE_ADVICE: &str =
     "use another member's directory, or read only the v2 store with `quoratectl import --only v2`";

@@ -31,8 +31,8 @@ mod wal;
 
 pub use accounts::{bcrypt_hash, grant, permission};
 pub use directory::{
-    CONVERTED, DataDir, ReadOptions, Stores, is_own_snapshot, is_unused_restore, last_transaction,
-    main_file, read, read_data_dir,
+    CONVERTED, DIRECTORY_BACKUP, DataDir, ReadOptions, Stores, is_own_snapshot, is_unused_restore,
+    last_transaction, main_file, read, read_data_dir,
 };
 pub use encode::{encode, limitations};
 pub use kv_hash::KvHash;

@@ -18,18 +18,15 @@ use crate::atomic_file::{AtomicFile, in_file};
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::errln;
+use crate::snapshot::save::DirectoryBackup;
 use crate::snapshot::summary::Summary;
 
 #[derive(Args)]
 pub(crate) struct Backup {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The flags of `etcdctl backup`, which get a hint.
-    #[arg(long = "data-dir", hide = true)]
-    #[arg(aliases = ["wal-dir", "backup-dir", "backup-wal-dir"])]
-    _directories: Vec<String>,
-    #[arg(long = "with-v3", hide = true)]
-    _with_v3: bool,
+    #[command(flatten)]
+    of_directory: DirectoryBackup,
 }
 
 #[derive(Subcommand)]
@@ -85,10 +82,7 @@ impl Backup {
                 Ok(())
             }
             Some(Command::Keygen { file }) => generate_key(&file, options),
-            None => Err(Error::new(
-                "backups are taken from a running cluster: use `quoratectl snapshot save FILE`, or \
-                 `quoratectl backup run --to URL` for a continuous backup",
-            )),
+            None => self.of_directory.run(options).await,
         }
     }
 }

@@ -1,24 +1,24 @@
-//! `snapshot save`: writes a backup of a running cluster or of a stopped member's directory.
+//! `snapshot save`: writes a backup of a running cluster or of a member's data directory.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_backup::etcd::CONVERTED;
+use quorate_backup::etcd::{CONVERTED, DIRECTORY_BACKUP};
 use quorate_backup::format::{self, Reader};
-use quorate_runtime::is_formatted;
+use quorate_runtime::{is_formatted, read_maybe_running, read_stopped};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
 use super::download;
 use super::summary::Summary;
-use crate::atomic_file::AtomicFile;
+use crate::atomic_file::{AtomicFile, in_file};
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::options::Options;
+use crate::options::{Options, path_or_empty};
 use crate::output::errln;
 use crate::signals::Signals;
 
@@ -32,6 +32,48 @@ pub(crate) struct Save {
     /// Read the data directory of a stopped member instead, without changing it
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    #[arg(skip)]
+    may_be_running: bool,
+}
+
+// The flags of `etcdctl backup` and `etcdutl backup`.
+#[derive(Args)]
+pub(crate) struct DirectoryBackup {
+    /// As in etcd's tools: back up this data directory, whose member may be running
+    #[arg(long, value_name = "DIR", value_parser = path_or_empty())]
+    data_dir: Option<PathBuf>,
+    /// The directory in which to write member/quorate.backup
+    #[arg(long, value_name = "DIR", value_parser = path_or_empty())]
+    backup_dir: Option<PathBuf>,
+    // The data directory leads to its log, and the backup has the keys of both APIs.
+    #[arg(long = "wal-dir", alias = "backup-wal-dir", hide = true)]
+    _wal_dirs: Vec<String>,
+    #[arg(long = "with-v3", hide = true)]
+    _with_v3: bool,
+}
+
+impl DirectoryBackup {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        let given = |flag: Option<PathBuf>| flag.filter(|it| !it.as_os_str().is_empty());
+        let Some((data_dir, backup_dir)) = given(self.data_dir).zip(given(self.backup_dir)) else {
+            return Err(Error::new(
+                "use `quoratectl snapshot save FILE`, or `quoratectl backup run --to URL` for a \
+                 continuous backup, or give both --data-dir and --backup-dir",
+            ));
+        };
+        if is_formatted(&backup_dir) || is_formatted(&backup_dir.join(CONVERTED)) {
+            return Err(in_file(&backup_dir)("--backup-dir is a data directory"));
+        }
+        let file = backup_dir.join(DIRECTORY_BACKUP);
+        fs::create_dir_all(file.with_file_name("")).map_err(in_file(&backup_dir))?;
+        let save = Save {
+            file,
+            allow_stale: false,
+            data_dir: Some(data_dir),
+            may_be_running: true,
+        };
+        save.run(options).await
+    }
 }
 
 impl Save {
@@ -63,7 +105,7 @@ impl Save {
                     Some(file) => file.temporary.path().with_file_name("."),
                     None => std::env::temp_dir(),
                 };
-                return read_directory(data_dir, &scratch, output).await;
+                return read_directory(data_dir, self.may_be_running, &scratch, output).await;
             };
             let age = download.age;
             download.copy = Some(output);
@@ -118,6 +160,7 @@ pub(crate) fn warn_unconfirmed(age: Duration) {
 
 async fn read_directory(
     mut data_dir: PathBuf,
+    may_be_running: bool,
     scratch: &Path,
     output: File,
 ) -> Result<(Summary, Option<Duration>)> {
@@ -128,7 +171,12 @@ async fn read_directory(
         data_dir.push(CONVERTED);
     }
     let work = spawn_blocking(move || {
-        let state = quorate_runtime::read_stopped(&data_dir, &tables).map_err(Error::new)?;
+        let read = if may_be_running {
+            read_maybe_running
+        } else {
+            read_stopped
+        };
+        let state = read(&data_dir, &tables).map_err(Error::new)?;
         if let Some(error) = &state.log_error {
             errln!(
                 "Warning: cannot use the log ({error}), so this is the last checkpoint, and the \

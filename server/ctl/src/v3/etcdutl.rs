@@ -12,6 +12,7 @@ use super::print::unsupported;
 use super::{Cli, Command, Ignored, snapshot};
 use crate::completion;
 use crate::error::Result;
+use crate::snapshot::save::DirectoryBackup;
 
 /// Inspects and restores snapshots for quorate, with the command line of etcdutl
 #[derive(Parser)]
@@ -47,8 +48,8 @@ enum Tool {
     Completion { shell: Shell },
     #[command(hide = true)]
     Migrate(Ignored),
-    #[command(hide = true)]
-    Backup(Ignored),
+    /// Back up a data directory
+    Backup(DirectoryBackup),
     #[command(hide = true)]
     Check(Ignored),
 }
@@ -74,12 +75,7 @@ impl Etcdutl {
                      3.7, run `etcdctl snapshot save`, and restore with that release's etcdutl",
                 ));
             }
-            Tool::Backup(_) => {
-                return Err(unsupported(
-                    "`backup` is not supported; `etcdctl snapshot save` backs up a running \
-                     member, with its v2 keys",
-                ));
-            }
+            Tool::Backup(command) => Command::Backup(command),
             Tool::Check(_) => {
                 return Err(unsupported(
                     "`check v2store` is not supported; quorate keeps etcd's v2 keys when it \

@@ -22,6 +22,7 @@ use quorate_client::ClusterPin;
 
 use crate::error::{Error, Result};
 use crate::options::Options;
+use crate::snapshot::save::DirectoryBackup;
 use context::{Context, Globals};
 pub(crate) use etcdutl::Etcdutl;
 
@@ -89,9 +90,11 @@ enum Command {
     Options,
     #[command(hide = true)]
     Downgrade(Ignored),
-    // Only etcdutl has this command.
+    // Only etcdutl has these commands.
     #[command(skip)]
     FileHash(file_hash::FileHash),
+    #[command(skip)]
+    Backup(DirectoryBackup),
 }
 
 #[derive(Args)]
@@ -171,6 +174,7 @@ impl Command {
             Self::MakeMirror(command) => command.run(context).await,
             Self::Check(command) => command.run(context).await,
             Self::FileHash(command) => command.run(context.printer),
+            Self::Backup(command) => command.run(&context.options).await,
             Self::Version => {
                 context.printer.version.print(None);
                 Ok(())

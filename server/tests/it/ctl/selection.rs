@@ -13,6 +13,7 @@ use crate::support::cluster::Cluster;
 use crate::support::ctl::output_of;
 use crate::support::files::tls_fixture;
 use crate::support::harness::{Scratch, TestServer};
+use crate::support::process::check_refused;
 use crate::support::programs::ctl_program;
 use crate::support::v3::connect;
 use crate::support::{assert_contains, exit};
@@ -133,11 +134,7 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
         ("hashkv --rev 3 db", exit::FAILURE, ""),
         ("hashkv restored", exit::v3::UNSUPPORTED, ""),
         ("migrate --data-dir restored", exit::v3::UNSUPPORTED, ""),
-        (
-            "backup --data-dir restored --backup-dir copy",
-            exit::v3::UNSUPPORTED,
-            "",
-        ),
+        ("backup --data-dir restored --backup-dir copy", 0, ""),
         (
             "check v2store --data-dir restored",
             exit::v3::UNSUPPORTED,
@@ -428,4 +425,22 @@ async fn every_command_takes_the_connection_flags_and_variables_of_v3() {
         "certificate",
     )
     .await;
+}
+
+#[tokio::test]
+async fn the_backup_of_a_running_members_directory_restores() {
+    let (mut cluster, ctl) = with_cluster(1, &[]).await;
+    ctl.ok("put foo bar").await;
+    let (data, backup) = (cluster.data_dir(0).to_owned(), cluster.path("tonight"));
+    let (from, to) = (data.display(), backup.display());
+    ctl.ok(&format!("backup --data-dir {from} --backup-dir {to}"))
+        .await;
+    check_refused(&backup, &["--force-new-cluster"], &["snapshot restore"]);
+    cluster.wipe(0);
+    ctl.ok(&format!(
+        "snapshot restore {to}/member/quorate.backup --data-dir {from}"
+    ))
+    .await;
+    cluster.run_until_serving(0).await;
+    assert_eq!(ctl.ok("get foo").await, "foo\nbar\n");
 }
