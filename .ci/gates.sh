@@ -401,6 +401,17 @@ gate_corruption_full() {
     timeout 2400 server/tests/faults/corruption.py "$quorate"
 }
 
+gate_secure_cluster() {
+    need tc iproute2
+    need nft nftables
+    need curl curl
+    need openssl openssl
+    need etcdctl etcd-client
+    need_server
+    isolate
+    server/tests/faults/secure_cluster.py "$quorate"
+}
+
 gate_networks() {
     need tc iproute2
     need nft nftables

@@ -7,7 +7,7 @@ use crate::v2::{auth, health, keys, watch};
 use crate::v3_flags::V3Flags;
 use crate::{
     backup, bench, dev, doctor, du, export, history, import, limit, lock, member, purge, rollout,
-    snapshot, top, tree, undo,
+    setup, snapshot, top, tree, undo,
 };
 
 /// Command-line client for quorate and etcd
@@ -84,6 +84,11 @@ pub(crate) enum Command {
     Import(Box<import::Import>),
     /// Measure throughput and latency, using temporary keys
     Bench(bench::Bench),
+    /// Write the certificates and configuration of a new cluster with mutual TLS
+    Init(setup::Init),
+    /// Add, renew and list the certificates that `init` has written
+    #[command(subcommand)]
+    Cert(setup::Cert),
     /// Run a local cluster for development
     Dev(dev::Dev),
     /// Carry out the rolling updates of the Helm chart's StatefulSet
@@ -99,7 +104,7 @@ fn with_late_flags(command: clap::Command) -> clap::Command {
     match command.get_name() {
         "snapshot" => command.mut_subcommand("convert", with_late_flags),
         "tree" | "history" | "undo" | "status" | "doctor" | "top" | "du" | "limit" | "purge"
-        | "backup" | "export" | "import" | "bench" | "dev" | "convert" => {
+        | "backup" | "export" | "import" | "bench" | "dev" | "convert" | "init" | "cert" => {
             // clap copies the value of a global flag up to `Options`.
             let flag = |id, long| Arg::new(id).long(long).global(true).hide(true);
             command.args([

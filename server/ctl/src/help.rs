@@ -13,7 +13,7 @@ const GROUPS: [(&str, &str); 7] = [
         "Cluster commands",
         "status doctor top du limit endpoint member move-leader alarm compaction defrag",
     ),
-    ("Access control commands", "user role auth"),
+    ("Access control commands", "init cert user role auth"),
     (
         "Backup and migration commands",
         "snapshot backup import export make-mirror",

@@ -59,6 +59,7 @@ mod purge;
 mod request;
 mod rollout;
 mod select;
+mod setup;
 mod signals;
 mod snapshot;
 mod status;
@@ -118,6 +119,8 @@ impl Command {
             Self::Export(command) => command.run(options).await,
             Self::Import(command) => command.run(options).await,
             Self::Bench(command) => command.run(options).await,
+            Self::Init(command) => command.run(options),
+            Self::Cert(command) => command.run(options),
             Self::Dev(command) => command.run(options).await,
             Self::Rollout(command) => command.run().await,
             Self::Completion { shell } => {

@@ -2,6 +2,7 @@
 //! sockets and discovery.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::fs;
 use std::path::Path;
@@ -153,6 +154,18 @@ impl File<'_> {
         Ok(settings)
     }
 
+    /// As in etcd, a relative path starts at the working directory. A TLS file that is not there
+    /// may be beside the configuration file, so that a member's folder works from anywhere.
+    fn locate(&self, flag: &Flag, value: String) -> OsString {
+        if flag.is_path() && table::restricts(flag) && !Path::new(&value).exists() {
+            let beside = self.path.with_file_name(&value);
+            if beside.exists() {
+                return beside.into();
+            }
+        }
+        value.into()
+    }
+
     /// `None` if the value is empty or the key is ignored.
     fn setting(
         &mut self,
@@ -205,7 +218,7 @@ impl File<'_> {
         };
         Ok((!text.is_empty()).then(|| Setting {
             flag,
-            value: normalize(flag, text).into(),
+            value: self.locate(flag, normalize(flag, text)),
             layer: Layer::File,
             origin: format!("{} has {key_label}", self.path.display()),
         }))

@@ -135,26 +135,19 @@ def cluster_with_tls(machine):
     directory = new_directory()
     shell = ["env", "-C", directory, f"PATH={machine.programs}:/usr/bin", "bash", "-ec"]
     run(*shell, issue)
-    for file in [*directory.glob("a-*"), *directory.glob("*-ca.crt")]:
+    for file in directory.glob("cluster/*/quorate.yaml"):
+        file.write_text(file.read_text() + "election-timeout: 10000\nheartbeat-interval: 1000\n")
+    for file in directory.glob("cluster/a/*"):
         machine.sh(f"echo '{file.read_text()}' >new/{file.name}")
     machine.follow("installation", "Disks and certificates", 1)
-    start = start.strip() + " --election-timeout 10000 --heartbeat-interval 1000"
-    flags = run(*shell, start.replace("\nquorate", "\necho")).stdout
-    for flag, value in re.findall(r"--(\S+) ?((?!--)\S*)", flags):
-        value = f"/etc/quorate/{value}" if flag.endswith("-file") else value or "true"
-        variable = flag.upper().replace("-", "_")
-        machine.sh(f"echo QUORATE_{variable}={value} >>/etc/default/quorate")
     ip("address replace 10.0.0.3/24 dev lan")
 
-    def member(name, number):
-        command = start.replace("a address=10.0.0.1", f"{name} address=10.0.0.{number}")
-        command = command.replace("/var/lib/quorate", name).replace("\nquorate", "\nexec quorate")
-        return Process(*shell, command)
+    def member(name):
+        return Process(*shell, f"cd cluster/{name}; exec {start.strip()}")
 
-    with member("b", 2), member("c", 3):
+    with member("b"), member("c"):
         machine.sh("systemctl start quorate")
-        status = check.split("\nopenssl")[0]
-        machine.wait("3 members", lambda: "3 of 3" in run(*shell, status, succeeds=None).stdout)
+        machine.wait("3 members", lambda: "3 of 3" in run(*shell, check, succeeds=None).stdout)
 
 
 def two_disks_through_a_reboot_and_power_cuts(machine):

@@ -14,6 +14,7 @@ mod members;
 mod one_cluster;
 pub(crate) mod purge;
 mod selection;
+mod setup;
 mod undo;
 mod undo_model;
 mod usage;
