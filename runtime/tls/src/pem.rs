@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{InconsistentKeys, RootCertStore};
@@ -64,7 +64,7 @@ impl PemFile {
     /// The file has no certificate, or a malformed one.
     pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let certs: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.text).collect();
-        let certs = certs.map_err(|e| self.wrong(e))?;
+        let certs = certs.map_err(|e| self.malformed(&e))?;
         if certs.is_empty() {
             return Err(self.wrong("no certificate found; expected PEM"));
         }
@@ -124,11 +124,22 @@ impl PemFile {
     /// The PEM encoding is malformed. The caller validates the lists themselves.
     pub fn revocations(&self) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
         let lists = CertificateRevocationListDer::pem_slice_iter(&self.text);
-        let mut lists: Vec<_> = lists.collect::<Result<_, _>>().map_err(|e| self.wrong(e))?;
+        let mut lists: Vec<_> = lists
+            .collect::<Result<_, _>>()
+            .map_err(|e| self.malformed(&e))?;
         if lists.is_empty() {
             lists.push(self.text.clone().into());
         }
         Ok(lists)
+    }
+
+    /// rustls prints the offending line as a list of numbers.
+    fn malformed(&self, error: &pem::Error) -> String {
+        self.wrong(if matches!(error, pem::Error::MissingSectionEnd { .. }) {
+            "the file is cut off: a PEM section has no END line"
+        } else {
+            "a PEM section is malformed or cut off"
+        })
     }
 
     /// Formats an error message about this file.

@@ -58,7 +58,7 @@ pub(crate) fn variables() -> Doubts {
 fn unknown_variable(variable: &str) -> Option<UnknownVariable> {
     let uppercase = variable.to_ascii_uppercase();
     let (prefix, name) = uppercase.split_once('_')?;
-    let (shared, own) = (VARIABLES.split(' '), BACKUP_VARIABLES.split(' '));
+    let (shared, mut own) = (VARIABLES.split(' '), BACKUP_VARIABLES.split(' '));
     let is_read = match prefix {
         "QUORATECTL" => shared.clone().chain(own.clone()).any(|it| it == name),
         "ETCDCTL" => shared.clone().any(|it| it == name),
@@ -78,7 +78,7 @@ fn unknown_variable(variable: &str) -> Option<UnknownVariable> {
     let known = shared.chain(own.clone());
     let meant = closest(name, known.clone())
         .or_else(|| known.filter(is_within).max_by_key(|it| it.len()))
-        .or_else(|| closest(&format!("BACKUP_{name}"), own))
+        .or_else(|| own.find(|it| closest(name, it.strip_prefix("BACKUP_").into_iter()).is_some()))
         .or((name.starts_with("BACKUP_") && name.contains("KEEP")).then_some("BACKUP_RETENTION"));
     let fix = match meant {
         // Scripts have variables of their own, such as `ETCDCTL_BIN`.
@@ -121,6 +121,7 @@ mod tests {
             "QUORATECTL_BACKUP_TO",
             "ETCDCTL_KEY",
             "QUORATECTL_BIN",
+            "ETCDCTL_CA",
             "QUORATE_NAME",
             "QUORATE_BACKUP_SERVICE_HOST",
             "QUORATE_BACKUP_PORT_2381_TCP",

@@ -176,7 +176,7 @@ impl Cluster {
     async fn list(&self) -> Result<()> {
         let leader = self.leader().await.map(|leader| leader.id);
         let leader_id = leader.as_ref().ok();
-        let priorities = if self.client.is_quorate() {
+        let priorities = if self.client.is_quorate() && self.client.options().json {
             priorities(self.client.options(), &self.members).await
         } else {
             BTreeMap::new()
@@ -190,14 +190,12 @@ impl Cluster {
             } else {
                 ""
             };
-            let priority = priorities.get(id).map(|it| format!(" leaderPriority={it}"));
-            let priority = priority.unwrap_or_default();
             printable(&if name.is_empty() {
                 format!("{id}[unstarted]: peerURLs={peers}{learner}")
             } else {
                 format!(
                     "{id}: name={name} peerURLs={peers} clientURLs={clients} \
-                     isLeader={is_leader}{learner}{priority}"
+                     isLeader={is_leader}{learner}"
                 )
             })
         };

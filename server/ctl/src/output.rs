@@ -22,13 +22,14 @@ pub(crate) use {errln, outln};
 /// The exit status that a shell reports for a process that SIGPIPE ended.
 pub(crate) const BROKEN_PIPE: u8 = 141;
 
+static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+
 pub(crate) fn stdout_line(line: fmt::Arguments<'_>) {
     text(format!("{line}\n").as_bytes());
 }
 
 /// Prints text that is escaped for a terminal, but reaches a script as etcdctl would print it.
 pub(crate) fn text(bytes: &[u8]) {
-    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
     if *IS_TERMINAL {
         raw(printable_lines(&escape_invalid(bytes)).as_bytes());
     } else {
@@ -114,7 +115,13 @@ fn escape_except(text: &str, kept: &[char]) -> String {
             0x34f | 0x115f | 0x1160 | 0x17b4 | 0x17b5 | 0x180b..=0x180f | 0x3164
                 | 0xfe00..=0xfe0f | 0xffa0 | 0xe0100..=0xe01ef
         );
-        if is_printable(character) && !is_blank || kept.contains(&character) {
+        // Unicode's spaces can mislead only a reader, and a script needs the name as it is.
+        let is_piped_space = !*IS_TERMINAL
+            && matches!(
+                u32::from(character),
+                0xa0 | 0x1680 | 0x2000..=0x200a | 0x202f | 0x205f | 0x3000
+            );
+        if is_printable(character) && !is_blank || is_piped_space || kept.contains(&character) {
             escaped.push(character);
         } else {
             escaped.extend(character.escape_default());

@@ -19,9 +19,6 @@ const DAY_SECONDS: u64 = 86_400;
 /// A smaller size without a unit was probably meant in MiB or GiB.
 const BARE_BYTES_MIN: u64 = 65_536;
 
-/// A smaller number of revisions to keep was probably meant in hours.
-const REVISIONS_MIN: u64 = 100;
-
 /// The directory that Debian's `etcd-server` removes with `rm -rf` when it is purged.
 const PURGED_DIRECTORY: &str = "var/lib/etcd";
 
@@ -173,7 +170,7 @@ pub(super) fn check_amounts(flags: &mut Flags, warnings: &mut Warnings) {
         }
     }
     let amount = flags.text("auto-compaction-retention");
-    let is_time = values::count(amount).is_err() || bare_number(amount, REVISIONS_MIN).is_some();
+    let is_time = values::count(amount).is_err();
     if flags.text("auto-compaction-mode") == "revision" && is_time {
         warnings.doubt(format!(
             "--auto-compaction-retention={amount} counts revisions, as in etcd; for a time, set \

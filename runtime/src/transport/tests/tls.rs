@@ -276,6 +276,8 @@ fn errors_name_the_invalid_file() {
         assert!(error.contains(&path.display().to_string()), "{error}");
     };
     check("cert", "", "no certificate");
+    check("cert", &ca.0.pem()[..99], "cut off");
+    check("ca", &ca.0.pem()[..15], "cut off");
     check("ca", "x", "no certificate");
     check("key", "", "no private key");
     check("key", &ca.sign(|_| {}).1, "");

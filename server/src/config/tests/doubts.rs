@@ -14,10 +14,6 @@ fn only_doubtful_settings_are_reported_to_doctor() {
             "--auto-compaction-mode=revision --auto-compaction-retention=1h",
             "counts revisions",
         ),
-        (
-            "--auto-compaction-mode=revision --auto-compaction-retention=8",
-            "counts revisions",
-        ),
         ("--wal-dir=nas:/wal", "not on another machine"),
         ("--audit-log-file=stdout", "a file of that name"),
         ("--log-outputs=stderr,journal", "a file of that name"),
@@ -27,6 +23,10 @@ fn only_doubtful_settings_are_reported_to_doctor() {
         ("ETCD_DATA_DIRECTORY=/srv", "not ETCD_DATA_DIR?"),
         ("ETCD_TRUSTED_CA=ca", "set ETCD_TRUSTED_CA_FILE"),
         ("ETCD_CONF_FILE=a ETCD_NAMESPACE=a ETCD_CERT=a", ""),
+        (
+            "--auto-compaction-mode=revision --auto-compaction-retention=10",
+            "",
+        ),
         ("--name=10.0.0.1:2380", ""),
         ("--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", ""),
         ("--history-age=72s --history-bytes=512B", ""),

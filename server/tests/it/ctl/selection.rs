@@ -444,3 +444,13 @@ async fn the_backup_of_a_running_members_directory_restores() {
     cluster.run_until_serving(0).await;
     assert_eq!(ctl.ok("get foo").await, "foo\nbar\n");
 }
+
+#[tokio::test]
+async fn piped_output_keeps_unicode_spaces() {
+    let (_server, ctl) = with_server(&[]).await;
+    let name = "a\u{a0}b\u{3000}c";
+    output_of(ctl.command("set").args([name, "1"])).await;
+    for line in ["ls", "tree", "history /"] {
+        assert_contains(&ctl.ok(line).await, name);
+    }
+}

@@ -185,13 +185,13 @@ async fn leader_priority_is_shown() {
     for (line, text) in [
         ("status", "PRIORITY"),
         ("doctor --min-free-disk=0", "m0 has leader priority 7"),
-        ("member list", " leaderPriority=7"),
         ("--json member list", r#""leaderPriority":7"#),
         ("--api v3 member list -w table", " 7 |"),
     ] {
         let is_shown = async || lab.ctl_at(&[1], line).await.stdout.contains(text);
         lab.cluster.eventually(line, is_shown).await;
     }
+    assert!(!lab.ok("member list").await.contains("Priority"));
     let simple = lab.ok("--api v3 member list").await;
     assert!(simple.lines().all(|it| it.ends_with("false")), "{simple}");
     for api in ["v2", "v3"] {

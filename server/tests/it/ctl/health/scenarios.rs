@@ -333,7 +333,7 @@ async fn all_disks_are_lost_while_the_backup_is_stopped() {
     lab.run(0, &[]);
     lab.cluster.leader().await;
     // The members cannot tell, so only a comparison with the backup fails.
-    assert_contains(&lab.ok("doctor --min-free-disk=0").await, "UNKNOWN  data: ");
+    assert_contains(&lab.ok("doctor --min-free-disk=0").await, "note  data: ");
     let findings = failures_against_backup(&lab, "restore").await;
     lab.restore(&findings).await;
     lab.start_backup();
