@@ -110,6 +110,17 @@ def another_data_directory(machine):
     machine.sh("systemctl start quorate; test -d /mnt/fast/quorate/wal")
 
 
+def the_unit_alone(machine):
+    machine.reset(None)
+    machine.follow("installation", "Tarball")
+    machine.sh("""
+        mv /usr/local/lib/systemd/system/quorate.service /etc/systemd/system
+        rm -r /usr/local/lib/*; systemctl daemon-reload
+    """)
+    machine.follow("installation", "Tarball", 1)
+    machine.sh("systemctl start quorate; test -d /var/lib/quorate/wal")
+
+
 def no_start_without_the_data_disk(machine):
     machine.reset("new")
     machine.sh("echo /absent /var/lib/quorate ext4 nofail >/etc/fstab; systemctl daemon-reload")
@@ -286,6 +297,7 @@ CASES = [
     data_in_etcds_directory_is_reported,
     upgrade_the_package_and_go_back,
     upgrade_the_tarball,
+    the_unit_alone,
 ]
 
 if __name__ == "__main__":
