@@ -34,6 +34,10 @@ metrics! {
             => "quorate_peer_refused", "Peer connections refused, by reason and refusing side";
         dials_failed: Family<PeerLabel, Counter>
             => "quorate_peer_dials_failed", "Failed attempts to connect to the peer";
+        packets_sent: Family<PeerLabel, Counter>
+            => "quorate_peer_packets_sent", "QUIC packets sent to the peer";
+        packets_lost: Family<PeerLabel, Counter>
+            => "quorate_peer_packets_lost", "QUIC packets to the peer that were lost";
         exported: ExportedMetrics;
     }
 }
@@ -140,6 +144,8 @@ impl PeerMetrics {
             &self.received,
             &self.received_bytes,
             &self.dials_failed,
+            &self.packets_sent,
+            &self.packets_lost,
         ] {
             family.remove(&label);
         }

@@ -326,9 +326,10 @@ impl Link {
         self.network.refusals.record(about, failure);
     }
 
-    /// Samples the round-trip time. Never returns.
+    /// Samples the round-trip time and the lost packets. Never returns.
     async fn sample_round_trips(&self) -> Failure {
         let metrics = &self.network.metrics;
+        let mut last = self.connection.stats().path;
         let mut ticks = interval(ROUND_TRIP_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -338,10 +339,18 @@ impl Link {
             {
                 let seconds = self.connection.rtt().as_secs_f64();
                 metrics.record_round_trip(node, &self.peer.name, seconds);
+                let (path, counts) = (self.connection.stats().path, &self.peer.counts);
+                counts
+                    .packets_sent
+                    .inc_by(path.sent_packets.saturating_sub(last.sent_packets));
+                counts
+                    .packets_lost
+                    .inc_by(path.lost_packets.saturating_sub(last.lost_packets));
+                last = path;
                 // Raft pipelines its appends to a distant peer, and batches them for a nearby one.
                 // Report the minimum round trip: the smoothed one grows under load, and would make
                 // a nearby peer look distant just when batching helps most.
-                let time = self.connection.stats().path.min_rtt;
+                let time = path.min_rtt;
                 let arrival = Arrival::RoundTrip { peer: node, time };
                 self.network.receiver.receive(arrival);
             }

@@ -57,6 +57,8 @@ pub(super) struct Counts {
     pub(super) received: Counter,
     pub(super) received_bytes: Counter,
     pub(super) dials_failed: Counter,
+    pub(super) packets_sent: Counter,
+    pub(super) packets_lost: Counter,
 }
 
 impl Peer {
@@ -83,6 +85,8 @@ impl Peer {
                 received: metrics.received.get_or_create(&label).clone(),
                 received_bytes: metrics.received_bytes.get_or_create(&label).clone(),
                 dials_failed: metrics.dials_failed.get_or_create(&label).clone(),
+                packets_sent: metrics.packets_sent.get_or_create(&label).clone(),
+                packets_lost: metrics.packets_lost.get_or_create(&label).clone(),
             },
             name,
         }

@@ -6,7 +6,8 @@ use clap::Args;
 use futures_util::future::{join, join_all};
 use http::StatusCode;
 use quorate::admin::findings::{
-    Advice, Archive, Finding, Lag, RestoreTest, Severity, Survey, Timeline, advertised_urls, assess,
+    Advice, Archive, Finding, Lag, RestoreTest, Severity, Survey, Timeline, advertised_urls,
+    assess, notes, tolerance,
 };
 use quorate_backup::archive::{self, Location, Point, Restored};
 use quorate_backup::feed::{APPLIED, CURRENT_AT, Mark, now_ms, parse_position, position_text};
@@ -44,7 +45,8 @@ pub(crate) struct Doctor {
 impl Doctor {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         let client = Client::new(options).await?;
-        let findings = self.examine(&client).await?;
+        let (survey, findings) = self.examine(&client).await?;
+        let notes = notes(&survey, &findings);
         let tolerated = if self.strict {
             Severity::Ok
         } else {
@@ -52,9 +54,24 @@ impl Doctor {
         };
         let passed = findings.iter().all(|finding| finding.severity <= tolerated);
         if options.is_json() {
-            output::json(&json!({ "passed": passed, "findings": findings }));
+            output::json(&json!({
+                "passed": passed,
+                "findings": findings,
+                "notes": notes,
+                "tolerance": tolerance(&survey, &findings),
+            }));
         } else {
-            findings.iter().for_each(print);
+            findings
+                .iter()
+                .filter(|it| it.severity > Severity::Ok)
+                .for_each(print);
+            for note in notes {
+                outln!("note  {}: {}", note.check, printable(&note.message));
+            }
+            findings
+                .iter()
+                .filter(|it| it.severity == Severity::Ok)
+                .for_each(print);
         }
         if !passed {
             return Err(Error::silent(exit::UNHEALTHY));
@@ -62,7 +79,7 @@ impl Doctor {
         Ok(())
     }
 
-    async fn examine(&self, client: &Client) -> Result<Vec<Finding>> {
+    async fn examine(&self, client: &Client) -> Result<(Survey, Vec<Finding>)> {
         let location = self.from.as_ref().map(|url| self.read.location(url));
         // List the backup first. Otherwise it could get ahead of what the members have reported.
         let listing = match &location {
@@ -93,7 +110,7 @@ impl Doctor {
             None => None,
         };
         findings.extend(assess(&survey));
-        Ok(findings)
+        Ok((survey, findings))
     }
 }
 

@@ -1,6 +1,6 @@
 //! `status`: one line per member, and how many of them the health checks find healthy.
 
-use quorate::admin::findings::{Finding, Severity, assess};
+use quorate::admin::findings::{Finding, Severity, assess, tolerance};
 use serde_json::json;
 
 use crate::client::Client;
@@ -29,6 +29,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
     let client = Client::connect(options).await?;
     let survey = survey::complete(&client, client.members().await?).await?;
     let mut findings = assess(&survey);
+    let tolerance = tolerance(&survey, &findings);
     findings.retain(|finding| finding.unhealthy || finding.severity == Severity::Failure);
     let leader = survey.leader().map(|report| &report.member);
     let is_healthy = |report: &&Report| !findings.iter().any(|it| it.impairs(&report.member));
@@ -36,7 +37,9 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
     let (serving, total) = (reports.iter().filter(is_healthy).count(), reports.len());
     if options.is_json() {
         let leader = leader.map(|member| &member.id);
-        output::json(&json!({ "leader": leader, "members": reports, "findings": findings }));
+        output::json(&json!({
+            "leader": leader, "members": reports, "findings": findings, "tolerance": tolerance,
+        }));
     } else {
         let rows: Vec<_> = reports.iter().map(|report| row(&survey, report)).collect();
         // The last column is left out unless a member has a leader priority.
@@ -62,6 +65,9 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
         } else {
             ""
         };
+        if let Some(tolerance) = tolerance {
+            outln!("{tolerance}.");
+        }
         outln!("Leader: {leader}. {serving} of {total} members are healthy.{hint}");
     }
     if serving < total {

@@ -146,9 +146,9 @@ async fn assess_all(node: Node, root: Option<Reader>) -> String {
         }
         members.push(entry);
     }
-    let leader = survey.leader().map(|report| &report.member.id);
-    let id = node.id().to_string();
-    let document = json!({ "id": id, "leader": leader, "members": members, "findings": findings });
+    let mut document = own_health::document(&survey, &findings);
+    document["id"] = node.id().to_string().into();
+    document["members"] = members.into();
     format!("{document}\n")
 }
 

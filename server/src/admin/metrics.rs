@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Response};
-use quorate_runtime::Node;
+use prometheus_client::registry::Registry;
+use quorate_runtime::{Node, encode_metrics};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -16,12 +17,14 @@ use super::collect::{self, Reader};
 use super::findings::counters;
 use super::health::ReadCheck;
 use super::own_health::{Audience, OwnSurvey};
-use super::{cluster_health, reserve};
+use super::{cluster_health, limits, reserve};
+use crate::admission::rules;
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::sync::stopping;
 use crate::telemetry::scrape::Scraper;
+use crate::usage::RuleUse;
 
 const RESPONSE_BYTES: usize = 128 << 10;
 
@@ -66,15 +69,19 @@ pub(crate) async fn sample(app: Arc<App>) {
     let mut shutdown = pin!(stopping(&app.node));
     while timeout(SAMPLE_INTERVAL, &mut shutdown).await.is_err() {
         let node = app.node.clone();
-        if let Ok(text) = spawn_blocking(move || read_counters(&node)).await {
+        let mut rules = rules::report(&node, &node.auth(), |_| true).await;
+        rules.iter_mut().for_each(RuleUse::hide_name);
+        if let Ok(text) = spawn_blocking(move || read_counters(&node, &rules)).await {
             app.process.health.counters.push(Instant::now(), text);
         }
     }
 }
 
 #[inline(never)] // `benches/instructions.py` finds periodic work by name.
-fn read_counters(node: &Node) -> String {
-    counters(&node.metrics().encode())
+fn read_counters(node: &Node, rules: &[RuleUse]) -> String {
+    let mut registry = Registry::default();
+    limits::register_metrics(&mut registry, rules);
+    counters(&(node.metrics().encode() + &encode_metrics(&registry)))
 }
 
 async fn scrape_charged(

@@ -11,9 +11,9 @@ use prometheus_client::registry::Registry;
 use quorate_core::membership::Membership;
 use quorate_core::{NodeId, RequestError};
 use quorate_runtime::encode_metrics;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::findings::{Finding, Member, Report, State, Survey, assess};
+use super::findings::{Finding, Member, Report, State, Survey, assess, notes, tolerance};
 use super::health::{ReadCheck, failed_checks};
 use super::status::MemberStatus;
 use super::{limits, status, top};
@@ -112,8 +112,7 @@ impl OwnSurvey {
 
     pub(super) fn reply(mut self, metrics: &str) -> Reply {
         let findings = self.findings(metrics);
-        let leader = self.survey.leader().map(|report| &report.member.id);
-        let document = json!({ "leader": leader, "findings": findings });
+        let document = document(&self.survey, &findings);
         reply::json(StatusCode::OK, format!("{document}\n"))
     }
 
@@ -167,4 +166,14 @@ pub(super) fn findings(survey: &Survey, is_redacted: bool) -> Vec<Finding> {
     // The `recovery` check must compare the logs of all members, also of those that are cut off.
     findings.retain(|it| it.check != "recovery" && !(is_redacted && it.check == "access"));
     findings
+}
+
+/// The fields that `/admin/health` has for one member and for all.
+pub(super) fn document(survey: &Survey, findings: &[Finding]) -> Value {
+    json!({
+        "leader": survey.leader().map(|report| &report.member.id),
+        "findings": findings,
+        "notes": notes(survey, findings),
+        "tolerance": tolerance(survey, findings),
+    })
 }

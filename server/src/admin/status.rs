@@ -1,6 +1,7 @@
 //! `GET /admin/status`: a member's own view of the cluster, for `quoratectl status` and `doctor`.
 //! It needs no quorum, and is restricted to root when authentication is on.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use http::request::Parts;
@@ -134,6 +135,8 @@ pub struct MemberStatus {
     pub counters_one_minute_ago: String,
     /// Whether it has certificate files for its peers. This and the following are new in 0.5.0.
     pub(crate) has_peer_certificates: bool,
+    /// The values of the flags that members are expected to share.
+    pub(crate) settings: BTreeMap<String, String>,
 }
 
 /// The state of the connection to one peer.
@@ -274,6 +277,7 @@ pub(super) async fn describe(
         counters_one_minute_ago: inputs.counters.before(now, Duration::from_secs(60)),
         client_certificates_required: Some(inputs.requires_certificates.get() == Some(&true)),
         has_peer_certificates: inputs.has_peer_certificates.get() == Some(&true),
+        settings: inputs.settings.get().cloned().unwrap_or_default(),
         load: None,
         limits,
         auth_enabled: auth.is_enabled(),

@@ -3,6 +3,7 @@
 //! Other crates can construct [`Options`](super::Options), so adding fields to it would break them.
 //! These settings are kept in a private field of its `cluster` instead.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use quorate_core::membership::ClusterFormat;
@@ -14,7 +15,7 @@ use super::data_dir::{self, Bypassed, EtcdData};
 use super::flags::Flags;
 use super::v3::{Http2Options, V3Options};
 use super::warnings::Warnings;
-use super::{HashCheckOptions, LogOptions, UsageError, memory, tls, values};
+use super::{HashCheckOptions, LogOptions, UsageError, memory, shared, tls, values};
 
 /// The limit for `--bump-revision`, which leaves half of the index range for later writes.
 const BUMP_MAX: u64 = INDEX_MAX / 2;
@@ -60,6 +61,7 @@ pub struct Extended {
     pub(crate) hash_check: HashCheckOptions,
     pub(crate) http2: Http2Options,
     pub(crate) doubts: Vec<String>,
+    pub(crate) shared_settings: BTreeMap<String, String>,
     /// Settings of the v3 API.
     pub v3: V3Options,
 }
@@ -107,6 +109,7 @@ impl Extended {
             hash_check: HashCheckOptions::check(flags, warnings)?,
             http2: Http2Options::check(flags)?,
             doubts: Vec::new(),
+            shared_settings: shared::settings(flags),
             v3: V3Options::check(flags, warnings)?,
         })
     }

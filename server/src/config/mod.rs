@@ -26,6 +26,7 @@ mod logs;
 pub(crate) mod memory;
 mod options;
 mod proxy;
+mod shared;
 mod spelling;
 mod statefulset;
 mod table;

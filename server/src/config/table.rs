@@ -76,6 +76,23 @@ pub(super) fn restricts(flag: &Flag) -> bool {
     SECURITY.iter().any(|one| one.name == flag.name)
 }
 
+/// Whether a flag is expected to differ between members, or has no effect on an initialized one.
+/// `quoratectl doctor` compares all others.
+pub(super) fn is_per_member(flag: &Flag) -> bool {
+    let mut groups = [DISCOVERY, PROXY, REST].into_iter().flatten();
+    PER_MEMBER.contains(&flag.name) || groups.any(|one| one.name == flag.name)
+}
+
+#[rustfmt::skip]
+const PER_MEMBER: &[&str] = &[
+    "name", "data-dir", "wal-dir", "leader-priority", "worker-threads", "log-outputs", "log-output",
+    "listen-client-urls", "listen-client-http-urls", "listen-peer-urls", "listen-metrics-urls",
+    "advertise-client-urls", "initial-advertise-peer-urls",
+    "initial-cluster", "initial-cluster-state", "initial-cluster-token",
+    "discovery", "discovery-srv", "discovery-srv-name", "discovery-fallback",
+    "force-new-cluster-on", "bump-revision", "import-etcd-data", "etcd-working-dir",
+];
+
 const fn flag(
     state: State,
     name: &'static str,

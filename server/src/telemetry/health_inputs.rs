@@ -2,6 +2,7 @@
 //! its flags require client certificates, when it was last backed up, signs of lost data, doubtful
 //! settings, and earlier values of its counters.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -38,6 +39,7 @@ pub(crate) struct HealthInputs {
     pub(crate) backup_alerts: Mutex<Vec<String>>,
     pub(crate) token_key: OnceLock<String>,
     pub(crate) request_limits: OnceLock<(usize, usize)>,
+    pub(crate) settings: OnceLock<BTreeMap<String, String>>,
     pub(crate) counters: CounterHistory,
 }
 
@@ -58,6 +60,8 @@ impl HealthInputs {
             .get_or_init(|| options.cluster.tls != PeerTls::SelfMade);
         self.doubts
             .get_or_init(|| options.extended().doubts.clone());
+        self.settings
+            .get_or_init(|| options.extended().shared_settings.clone());
         let key = options.extended().v3.jwt_key.as_ref();
         let key = key.map(|it| it.fingerprint(node.cluster_id()));
         (self.token_key).get_or_init(|| key.unwrap_or_else(|| "none".to_owned()));

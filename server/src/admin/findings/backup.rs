@@ -1,7 +1,7 @@
 //! Checks whether the cluster has a recent backup, according to `quorate_backup_age_seconds`: a
 //! *continuous* one, which reports its age to the members, or a *snapshot* that a client has saved.
 
-use super::finding::{Advice, Finding, Severity};
+use super::finding::{Advice, Finding, Note, Severity};
 use super::series::samples;
 use super::survey::{Report, Survey};
 use super::text::duration;
@@ -40,8 +40,12 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
             "the members that were checked know of no backup",
         )
     };
-    let missing = Finding::problem(severity, "backup", cause, Advice::StartBackup.with(START));
-    [missing].into_iter().chain(emptiness(survey)).collect()
+    vec![Finding::problem(
+        severity,
+        "backup",
+        cause,
+        Advice::StartBackup.with(START),
+    )]
 }
 
 pub(super) fn age(survey: &Survey, kind: &str) -> Option<u64> {
@@ -93,7 +97,7 @@ fn snapshot(survey: &Survey) -> Option<Finding> {
 
 /// Reports a cluster that has never stored a key. Members that have all lost their disks form a new
 /// cluster, and without a backup that cannot be told from a first start.
-fn emptiness(survey: &Survey) -> Option<Finding> {
+pub(super) fn emptiness(survey: &Survey) -> Option<Note> {
     let is_unused = |report: &Report| {
         // The v3 revision is 1 until the first write.
         let revision = |text| samples(text, "quorate_v3_revision").next();
@@ -102,13 +106,9 @@ fn emptiness(survey: &Survey) -> Option<Finding> {
             && (report.status()).is_none_or(|it| it.keys == 0 && !it.auth_enabled)
     };
     let is_empty = survey.leader().is_some() && survey.reports.iter().all(is_unused);
-    is_empty.then(|| {
-        Finding::unknown(
-            "data",
-            "the cluster has never stored a key: it is new, or all members have lost their disks",
-            Advice::RestoreBackup.with("if it had data, stop its clients and restore the backup"),
-        )
-    })
+    let message = "the cluster has never stored a key: it is new, or all members have lost their \
+                   disks. If it had data, stop its clients and restore the backup";
+    is_empty.then(|| Note::new("data", message))
 }
 
 #[cfg(test)]

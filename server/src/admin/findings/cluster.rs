@@ -210,8 +210,8 @@ fn unreachable_member(
         // A peer still has a connection to it. That proves little, because peers take a few seconds
         // to notice a crash, so the advice covers both cases.
         let fix = format!(
-            "if it is running, check its --advertise-client-urls and the firewall; otherwise \
-             {restart}"
+            "if it is down, {restart}. If it is running, check its --advertise-client-urls and the \
+             firewall"
         );
         let cause = format!("{cause}; it just went down, or only its peers can reach it");
         Finding::failure("member", cause, advice.with(fix))
@@ -270,9 +270,13 @@ fn peers(survey: &Survey, report: &Report) -> Option<Finding> {
         Some(_) => "UDP is blocked, although its TCP port is open, or its process is frozen",
         None => "UDP packets get no response",
     };
+    let condition = match report.status() {
+        Some(_) => "",
+        None => "start it if it is down. Only if it is running, ",
+    };
     let fix = format!(
-        "if it is running, allow UDP to {urls} in firewalls, security groups and container port \
-         mappings, and check its --listen-peer-urls"
+        "{condition}allow UDP to {urls} in firewalls, security groups and container port mappings, \
+         and check its --listen-peer-urls"
     );
     Some(Finding::failure(
         "peers",

@@ -170,3 +170,18 @@ impl Finding {
         self.unhealthy && self.member.as_ref().is_none_or(|id| *id == member.id)
     }
 }
+
+/// Something that an operator should know, but may have intended. It changes no exit status.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct Note {
+    pub check: &'static str,
+    pub message: String,
+}
+
+impl Note {
+    pub(super) fn new(check: &'static str, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { check, message }
+    }
+}

@@ -4,7 +4,7 @@
 //! console (`/admin/health`) and the alerts (`quorate_health`). None of them has thresholds of its
 //! own. A check that lacks its input reports [`Severity::Unknown`], never [`Severity::Ok`].
 //!
-//! A check of one metric against a limit needs no code: add a rule to `dist/alerts.yaml`.
+//! A check of one metric against a limit needs no code: add a row to `signals/table.rs`.
 //!
 //! This module is public only for `quoratectl`, and may change in any release.
 
@@ -21,15 +21,18 @@ mod settings;
 mod signals;
 mod survey;
 mod text;
+mod tolerance;
 
 use std::cmp::Reverse;
 
-pub use finding::{Advice, Finding, Fix, Remedy, Severity};
+pub use finding::{Advice, Finding, Fix, Note, Remedy, Severity};
 pub use recovery::{Archive, Lag, RestoreTest, Timeline};
 pub use series::samples;
 pub use settings::advertised_urls;
+pub use signals::alert_rules;
 pub(crate) use signals::counters;
 pub use survey::{Member, Report, State, Survey};
+pub use tolerance::{Tolerance, tolerance};
 
 /// All findings, the most severe first.
 #[must_use]
@@ -54,6 +57,17 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
         backup.retain(|it| it.severity != Severity::Ok);
     }
     findings.extend(backup.into_iter().chain(recovery));
+    findings.extend(tolerance::check(survey, &findings));
     findings.sort_by_key(|finding| (Reverse(finding.severity), finding.check));
     findings
+}
+
+/// The notes that go with the `findings` of this survey.
+#[must_use]
+pub fn notes(survey: &Survey, findings: &[Finding]) -> Vec<Note> {
+    let mut notes = Vec::from_iter(tolerance::note(survey, findings));
+    notes.extend(backup::emptiness(survey));
+    notes.extend(limits::notes(survey));
+    notes.extend(settings::notes(survey));
+    notes
 }

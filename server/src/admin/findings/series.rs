@@ -1,36 +1,99 @@
 //! Reads series from the text of `/metrics`.
 
-/// The labels and the value of each series that matches a selector, such as `name{a=~"b|c.*"}`. If
-/// the series is in `earlier` too, its value there is subtracted.
+use std::fmt;
+
+/// The series of one metric whose labels satisfy all matchers. It displays as PromQL.
+#[derive(Clone, Copy)]
+pub(super) struct Selector {
+    pub(super) name: &'static str,
+    matchers: &'static [Matcher],
+}
+
+pub(super) struct Matcher {
+    label: &'static str,
+    /// A value that ends in `.*` is a prefix.
+    values: &'static [&'static str],
+    is_negated: bool,
+}
+
+pub(super) const fn all(name: &'static str) -> Selector {
+    only(name, &[])
+}
+
+pub(super) const fn only(name: &'static str, matchers: &'static [Matcher]) -> Selector {
+    Selector { name, matchers }
+}
+
+pub(super) const fn one_of(label: &'static str, values: &'static [&'static str]) -> Matcher {
+    Matcher {
+        label,
+        values,
+        is_negated: false,
+    }
+}
+
+pub(super) const fn none_of(label: &'static str, values: &'static [&'static str]) -> Matcher {
+    Matcher {
+        label,
+        values,
+        is_negated: true,
+    }
+}
+
+impl Matcher {
+    pub(super) fn matches(&self, labels: &str) -> bool {
+        let value = label(labels, self.label);
+        let is_found = self.values.iter().any(|it| match it.strip_suffix(".*") {
+            Some(prefix) => value.starts_with(prefix),
+            None => value == *it,
+        });
+        is_found != self.is_negated
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let matchers = self.matchers.iter().map(|it| {
+            let operator = if it.is_negated { "!~" } else { "=~" };
+            format!("{}{operator}\"{}\"", it.label, it.values.join("|"))
+        });
+        match self.matchers {
+            [] => f.write_str(self.name),
+            _ => write!(
+                f,
+                "{}{{{}}}",
+                self.name,
+                Vec::from_iter(matchers).join(", ")
+            ),
+        }
+    }
+}
+
+/// The labels and the value of each selected series. If it is in `earlier` too, its value there is
+/// subtracted.
 pub(super) fn select<'a>(
     metrics: &'a str,
     earlier: &'a str,
-    selector: &'a str,
+    selector: Selector,
 ) -> impl Iterator<Item = (&'a str, f64)> {
-    let (name, matchers) = selector.split_once('{').unwrap_or((selector, ""));
+    named(metrics, earlier, selector.name)
+        .filter(move |(labels, _)| selector.matchers.iter().all(|it| it.matches(labels)))
+}
+
+fn named<'a>(
+    metrics: &'a str,
+    earlier: &'a str,
+    name: &'a str,
+) -> impl Iterator<Item = (&'a str, f64)> {
     metrics.lines().filter_map(move |line| {
-        let rest = line.strip_prefix(name)?;
+        let rest = line
+            .strip_prefix(name)
+            .filter(|it| it.starts_with(['{', ' ']))?;
         let (labels, value) = rest.rsplit_once(' ')?;
-        let mut matchers = matchers.split_terminator([',', '}']);
-        if !rest.starts_with(['{', ' ']) || !matchers.all(|it| matches(labels, it)) {
-            return None;
-        }
         let series = line.strip_suffix(value)?;
         let before = (earlier.lines()).find_map(|it| it.strip_prefix(series)?.parse::<f64>().ok());
         Some((labels, value.parse::<f64>().ok()? - before.unwrap_or(0.0)))
     })
-}
-
-/// The only regular expressions are alternatives of literal texts, each of which may end in `.*`.
-fn matches(labels: &str, matcher: &str) -> bool {
-    let (operation, pattern) = matcher.trim().split_once('"').unwrap_or_default();
-    let value = label(labels, operation.trim_end_matches(['=', '!', '~']));
-    let mut alternatives = pattern.trim_end_matches('"').split('|');
-    let is_found = alternatives.any(|it| match it.strip_suffix(".*") {
-        Some(prefix) => value.starts_with(prefix),
-        None => value == it,
-    });
-    is_found != operation.contains('!')
 }
 
 /// The value of a label, which is empty if the series lacks it.
@@ -53,5 +116,5 @@ pub(super) fn increases<'a>(
     name: &'a str,
 ) -> impl Iterator<Item = (&'a str, u64)> {
     let first = |labels: &'a str| labels.split('"').nth(1).unwrap_or_default();
-    select(metrics, earlier, name).map(move |(labels, value)| (first(labels), value as u64))
+    named(metrics, earlier, name).map(move |(labels, value)| (first(labels), value as u64))
 }

@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::finding::{Finding, Remedy, Severity};
+use quorate_client::parse_duration;
+
+use super::finding::{Finding, Note, Remedy, Severity};
 use super::survey::{Member, Survey};
 use super::text::duration;
 use crate::admin::status::MemberStatus;
@@ -45,9 +47,22 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         request_limits(survey),
         clocks(survey),
         peer_schemes(survey),
+        timeouts(survey),
     ];
     findings.extend(differences.into_iter().flatten());
     findings
+}
+
+/// The other differences between members, which are normal during a rolling change.
+pub(super) fn notes(survey: &Survey) -> Vec<Note> {
+    let names = BTreeSet::from_iter(survey.running().flat_map(|(_, it)| it.settings.keys()));
+    let flags = names.into_iter().filter_map(|name| {
+        let values = difference(survey, |status| status.settings.get(name).cloned())?;
+        Some(format!("--{name} differs: {values}"))
+    });
+    let versions = difference(survey, |status| Some(status.version.clone()));
+    let messages = flags.chain(versions.map(|it| format!("the version differs: {it}")));
+    messages.map(|it| Note::new("settings", it)).collect()
 }
 
 /// Warns about the members whose advertised client URLs do not lead to them alone, although another
@@ -78,7 +93,7 @@ pub fn advertised_urls(survey: &Survey, members: &[Member]) -> Vec<Finding> {
 }
 
 /// Lists the values of a setting with their members, if there are several.
-fn difference(survey: &Survey, value: fn(&MemberStatus) -> Option<String>) -> Option<String> {
+fn difference(survey: &Survey, value: impl Fn(&MemberStatus) -> Option<String>) -> Option<String> {
     let mut by_value = BTreeMap::<_, Vec<_>>::new();
     for (member, status) in survey.running() {
         if let Some(value) = value(status) {
@@ -133,6 +148,29 @@ fn peer_schemes(survey: &Survey) -> Option<Finding> {
         );
         let fix = "finish the change on every member, including `quoratectl member update`";
         let fix = Remedy::CorrectSettings.with(fix, "docs/security.md#turn-peer-tls-on-or-off");
+        Finding::warning("settings", cause, fix)
+    })
+}
+
+/// Each member checks its own two values, but a follower's timeout meets the leader's interval.
+fn timeouts(survey: &Survey) -> Option<Finding> {
+    let values = |flag: &'static str| {
+        survey.running().filter_map(move |(member, status)| {
+            Some((
+                parse_duration(status.settings.get(flag)?).ok()?,
+                member.label(),
+            ))
+        })
+    };
+    let (interval, leader) = values("heartbeat-interval").max()?;
+    let (timeout, follower) = values("election-timeout").min()?;
+    (timeout / 2 < interval).then(|| {
+        let cause = format!(
+            "if {leader} leads, it sends a heartbeat every {interval:?}, but {follower} gives up \
+             after {timeout:?}"
+        );
+        let fix = "give all members the same --heartbeat-interval and --election-timeout";
+        let fix = Remedy::CorrectSettings.with(fix, "docs/incidents.md#frequent-elections");
         Finding::warning("settings", cause, fix)
     })
 }

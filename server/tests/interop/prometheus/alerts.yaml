@@ -608,3 +608,20 @@ tests:
         exp_samples:
           - labels: '{alertname="QuorateClientsRefused", instance="bad"}'
             value: 1
+
+  - name: a link loses packets
+    input_series:
+      - series: 'quorate_peer_packets_lost_total{instance="bad", peer="b"}'
+        values: 0+200x30
+      - series: 'quorate_peer_packets_sent_total{instance="bad", peer="b"}'
+        values: 0+1000x30
+      - series: 'quorate_peer_packets_lost_total{instance="good", peer="b"}'
+        values: 0+10x30
+      - series: 'quorate_peer_packets_sent_total{instance="good", peer="b"}'
+        values: 0+1000x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuoratePacketLoss", instance="bad"}'
+            value: 1

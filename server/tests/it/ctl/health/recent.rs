@@ -96,7 +96,12 @@ async fn limits_refuse_clients() {
     lab.ok("limit set /slow/ --bytes-per-second 100").await;
     let put = format!("--total-timeout=2s put /slow/a {}", "x".repeat(100_000));
     let is_refused = async || lab.ctl_at(&[0], &put).await.code != Some(0);
-    lab.cluster.eventually("a refusal", is_refused).await;
+    lab.cluster.eventually("a refusal", &is_refused).await;
+    lab.expect("healthy").await;
+    assert_contains(&lab.ok("doctor --min-free-disk=0").await, "note  limits: ");
+    for _ in 0..20 {
+        assert!(is_refused().await);
+    }
     let findings = lab.expect("a limit has refused clients").await;
     assert_contains(&findings.with_remedy(Remedy::RelieveLimit).message, "rate");
 

@@ -2,9 +2,11 @@
 //! healthy. `testdata/signals.txt` lists those findings, and `UPDATE_EXPECT=1` rewrites it.
 
 use std::fs;
+use std::path::Path;
 
 use quorate::admin::findings::{
-    Finding, Member, Report, Severity, State, Survey, advertised_urls, assess,
+    Finding, Member, Report, Severity, State, Survey, advertised_urls, alert_rules, assess, notes,
+    tolerance,
 };
 use serde_json::{Value, from_value, json};
 
@@ -35,6 +37,9 @@ const ALERTS: &[(&str, Cause)] = &[
     ("LeaderChanges", Metrics("quorate_recent_elections 8")),
     ("MemberUnreachable", Table("UDP is blocked")),
     ("PeerFlaps", Metrics(r#"etcd_network_disconnected_peers_total{Local="1",peer="b"} 4"#)),
+    ("PacketLoss", Metrics("quorate_peer_packets_lost_total{peer=\"b\"} 30\n\
+        quorate_peer_packets_sent_total{peer=\"b\"} 100\n\
+        quorate_peer_packets_sent_total{peer=\"c\"} 9000")),
     ("MemberLags", Status(r#"{"peers": [{"id": "a", "connected": true, "lag": 10001}]}"#)),
     ("MemberSteppedAside", Table("a member refuses its peers")),
     ("StateCorrupt", Metrics("quorate_corrupt_alarm 1")),
@@ -110,9 +115,13 @@ fn problems(reports: Vec<Report>) -> Vec<Finding> {
 }
 
 #[test]
+fn the_file_of_alerts_is_generated_from_the_table() {
+    expect_file(&server_directory().join("dist/alerts.yaml"), &alert_rules());
+}
+
+#[test]
 fn every_alert_has_a_finding() {
-    let file = fs::read_to_string(server_directory().join("dist/alerts.yaml")).expect("a file");
-    let file: Value = serde_norway::from_str(&file).expect("YAML");
+    let file: Value = serde_norway::from_str(&alert_rules()).expect("YAML");
     let groups = file["groups"].as_array().expect("groups").iter();
     let rules = groups.flat_map(|group| group["rules"].as_array().expect("rules"));
     let mut listing = String::new();
@@ -141,17 +150,20 @@ fn every_alert_has_a_finding() {
         let runbook = finding.fix.as_ref().expect("a fix").runbook;
         listing += &format!("{alert}\n    {severity:?}: {message}\n    {runbook}\n");
     }
-    let path = testdata("signals.txt");
+    expect_file(&testdata("signals.txt"), &listing);
+}
+
+fn expect_file(path: &Path, text: &str) {
     if std::env::var_os("UPDATE_EXPECT").is_some() {
-        fs::write(&path, &listing).expect("a file");
+        fs::write(path, text).expect("a file");
     }
     let expected = fs::read_to_string(path).expect("a file");
-    assert_eq!(listing, expected, "rerun this test with UPDATE_EXPECT=1");
+    assert_eq!(text, expected, "rerun this test with UPDATE_EXPECT=1");
 }
 
 #[test]
 fn what_is_old_rare_or_a_clients_mistake_is_no_finding() {
-    let refusals = r#"quorate_client_limited_total{limit="rate",action="refused"} 7"#;
+    let refusals = r#"quorate_client_limited_total{limit="backups",action="refused"} 7"#;
     let slow_syncs = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.512\"} 9";
     let earlier = json!({ "countersTenMinutesAgo": format!("{refusals}\n{slow_syncs}\n") });
     let earlier = &*earlier.to_string();
@@ -179,7 +191,7 @@ fn what_is_old_rare_or_a_clients_mistake_is_no_finding() {
 
 #[test]
 fn a_refusal_is_dated_and_an_older_member_is_not_called_healthy() {
-    let refusals = r#"quorate_client_limited_total{limit="rate",action="refused"} 7"#;
+    let refusals = r#"quorate_client_limited_total{limit="backups",action="refused"} 7"#;
     let ended = json!({ "countersOneMinuteAgo": refusals }).to_string();
     let older = r#"{"recentErrors": null, "countersTenMinutesAgo": null}"#;
     for (changes, text) in [(&*ended, "not in the last minute"), (older, "too old")] {
@@ -241,5 +253,91 @@ fn an_advertised_url_is_doubted_only_if_that_of_another_member_works() {
         let findings = advertised_urls(&survey, &members);
         let found = String::from_iter(findings.into_iter().filter_map(|it| it.member));
         assert_eq!(found, doubted, "{advertised}");
+    }
+}
+
+fn noted(reports: Vec<Report>) -> String {
+    let survey = Survey {
+        reports,
+        ..Survey::default()
+    };
+    String::from_iter(
+        notes(&survey, &assess(&survey))
+            .into_iter()
+            .map(|it| it.message),
+    )
+}
+
+#[test]
+fn a_rule_is_a_note_unless_it_refuses_nearly_everything() {
+    for (limit, admitted, refused, warnings) in [
+        ("prefix-quota", 0, 1, 0),
+        ("rate", 0, 1, 0),
+        ("rate", 100, 100, 0),
+        ("rate", 5, 100, 1),
+    ] {
+        let rule = json!({ "callsPerSecond": 1, "admitted": admitted, "refused": refused });
+        let metrics = format!(
+            "quorate_client_limited_total{{limit={limit:?}}} {refused}\n\
+             etcd_http_failed_total{{code=\"503\"}} {refused}\netcd_http_received_total 200"
+        );
+        let reports = || {
+            vec![report(
+                "a",
+                &json!({ "limits": [rule] }).to_string(),
+                &metrics,
+            )]
+        };
+        assert_eq!(problems(reports()).len(), warnings, "{rule}");
+        assert!(noted(reports()).contains("rules have refused"));
+    }
+}
+
+#[test]
+fn only_healthy_voters_count_toward_the_failures_that_a_cluster_survives() {
+    // Each letter is a voter, a learner, or a voter under repair.
+    for (roles, failures, is_warned) in [
+        ("v", Some(0), false),
+        ("vv", Some(0), false),
+        ("vvl", Some(0), true),
+        ("vvvl", Some(1), false),
+        ("vvvvr", Some(1), false),
+        ("vrr", None, false),
+    ] {
+        let reports = roles
+            .chars()
+            .zip(["a", "b", "c", "d", "e"])
+            .map(|(role, id)| {
+                let mut report = report(id, &json!({ "repairing": role == 'r' }).to_string(), "");
+                report.member.is_learner = role == 'l';
+                report
+            });
+        let survey = Survey {
+            reports: reports.collect(),
+            ..Survey::default()
+        };
+        let findings = assess(&survey);
+        assert_eq!(
+            tolerance(&survey, &findings).map(|it| it.failures),
+            failures,
+            "{roles}"
+        );
+        let warns = |it: &Finding| it.check == "tolerance" && it.severity > Severity::Ok;
+        assert_eq!(findings.iter().any(warns), is_warned, "{roles}");
+    }
+}
+
+#[test]
+fn a_new_cluster_is_a_note_and_incompatible_timeouts_are_a_warning() {
+    let empty = || vec![report("a", r#"{"keys": 0}"#, "# no backup_age")];
+    assert!(problems(empty()).iter().all(|it| it.check == "backup"));
+    assert!(noted(empty()).contains("never stored a key"));
+    for (interval, warnings) in [("500ms", 0), ("1s", 1)] {
+        let slow = json!({ "settings": { "heartbeat-interval": interval } }).to_string();
+        let hasty = r#"{"settings": {"election-timeout": "1s"}}"#;
+        assert_eq!(
+            problems(vec![report("a", &slow, ""), report("b", hasty, "")]).len(),
+            warnings
+        );
     }
 }
