@@ -253,7 +253,14 @@ impl Server {
                 return Ok(Self { serving, mode: Mode::Removed, pod });
             }
         }
-        router.open_member(App::new(node, &options, log_level), &options);
+        let app = App::new(node, &options, log_level);
+        if let Some(tls) = tls.get() {
+            app.process
+                .health
+                .refused_certificates
+                .get_or_init(|| tls.refused_certificates());
+        }
+        router.open_member(app, &options);
         let mode = Mode::Member(running);
         Ok(Self { serving, mode, pod })
     }

@@ -53,6 +53,10 @@ impl Driver {
                 is_connected: round_trip.is_some(),
                 round_trip,
                 error: reachability.and_then(Result::err),
+                redial_error: self
+                    .peers
+                    .transport()
+                    .and_then(|it| it.rehearsal_error(node)),
                 format_max: replica.peer_format(node),
                 lag: progress
                     .as_ref()

@@ -61,6 +61,8 @@ pub struct PeerStatus {
     pub round_trip: Option<Duration>,
     /// Why it is not connected, once an attempt has failed.
     pub error: Option<PeerError>,
+    /// Why a new connection to it fails, although the existing one works.
+    pub redial_error: Option<PeerError>,
     /// The highest cluster format in its last handshake.
     pub format_max: Option<ClusterFormat>,
     /// Log entries that it has not acknowledged. Known only on the leader.

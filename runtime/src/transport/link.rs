@@ -18,7 +18,7 @@
 //! one per byte, come from semaphores called the peer's *budgets*.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -32,6 +32,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
+use super::diagnosis::PeerError;
 use super::hello::{Feature, Hello};
 use super::network::Network;
 use super::peer::Peer;
@@ -153,6 +154,8 @@ pub(super) struct Link {
     is_extended: bool,
     protocol_max: u8,
     pub(super) queries: Semaphore,
+    /// The result of [`Self::rehearse_dials`].
+    pub(super) rehearsal_error: Mutex<Option<PeerError>>,
     priority: Channel,
     raft: Channel,
     forwards: Queue<PeerMessage>,
@@ -197,6 +200,7 @@ impl Link {
             is_extended: hello.extension.is_some(),
             protocol_max: hello.protocol.highest,
             queries: Semaphore::new(QUERIES_MAX as usize),
+            rehearsal_error: Mutex::default(),
             priority: channel(),
             raft: channel(),
             forwards: Queue::new(items, bytes),
@@ -312,6 +316,7 @@ impl Link {
             error = self.connection.closed() => error.into(),
             failure = self.sample_round_trips() => failure,
             never = self.watch_port() => match never {},
+            never = self.rehearse_dials() => match never {},
         };
         self.report_failure(&failure);
         self.network.unregister(&self, &failure);

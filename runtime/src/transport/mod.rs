@@ -27,6 +27,7 @@ mod port_watch;
 mod query;
 mod queue;
 mod refusal;
+mod rehearsal;
 mod rendezvous;
 mod roster;
 mod socket;
@@ -55,6 +56,7 @@ use crate::error::StartError;
 use crate::identity::Identity;
 use crate::metrics::PeerMetrics;
 use crate::times::timeline::Timeline;
+use crate::util::lock;
 use crate::util::runtime_thread::RuntimeThread;
 pub use diagnosis::{PeerError, PeerErrorKind};
 use hello::Feature;
@@ -298,6 +300,11 @@ impl Transport {
             Some(link) => Some(Ok(link.connection.rtt())),
             None => slots.error.clone().map(Err),
         }
+    }
+
+    /// Why a connected member could not be dialed again.
+    pub(crate) fn rehearsal_error(&self, node: NodeId) -> Option<PeerError> {
+        lock(&self.network.link_to(node)?.rehearsal_error).clone()
     }
 
     pub(crate) fn snapshot_streams(&self, to: NodeId) -> SnapshotStreams {

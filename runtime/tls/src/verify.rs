@@ -103,6 +103,20 @@ impl Verifier {
         }
     }
 
+    /// Whether a trusted CA has issued a client's certificate, whatever else is wrong with it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_issued(
+        &self,
+        cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> bool {
+        let find =
+            |leaf| self.find_chain(&leaf, intermediates, &Crls::default(), Role::Client, now);
+        self.pinned.iter().any(|it| it == cert) || parse(cert).and_then(find).is_ok()
+    }
+
     fn verify(
         &self,
         cert: &CertificateDer<'_>,
@@ -117,25 +131,36 @@ impl Verifier {
                 return Err(CertificateError::Revoked.into());
             }
         } else {
-            let intermediates = intermediates.iter().map(|der| parse(der));
-            let intermediates = intermediates.collect::<Result<Vec<_>, _>>()?;
-            // A system bundle has over a hundred CAs, so parse only those that the chain names.
-            let is_named = |ca: &&Anchor| {
-                let mut presented = intermediates.iter().chain([&leaf]);
-                presented.any(|cert| cert.issuer().as_raw() == ca.subject)
-            };
-            let anchors = self.anchors.iter().filter(is_named);
-            let anchors = anchors.map(|ca| parse(&ca.der));
-            let search = Search {
-                anchors: &anchors.collect::<Result<Vec<_>, _>>()?,
-                intermediates: &intermediates,
-                crls: &self.crls,
-                role,
-                now,
-            };
-            search.run(&leaf)?;
+            self.find_chain(&leaf, intermediates, &self.crls, role, now)?;
         }
         self.rules.iter().try_for_each(|rule| rule.check(cert))
+    }
+
+    fn find_chain(
+        &self,
+        leaf: &X509Certificate<'_>,
+        intermediates: &[CertificateDer<'_>],
+        crls: &Crls,
+        role: Role,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let intermediates = intermediates.iter().map(|der| parse(der));
+        let intermediates = intermediates.collect::<Result<Vec<_>, _>>()?;
+        // A system bundle has over a hundred CAs, so parse only those that the chain names.
+        let is_named = |ca: &&Anchor| {
+            let mut presented = intermediates.iter().chain([leaf]);
+            presented.any(|cert| cert.issuer().as_raw() == ca.subject)
+        };
+        let anchors = self.anchors.iter().filter(is_named);
+        let anchors = anchors.map(|ca| parse(&ca.der));
+        let search = Search {
+            anchors: &anchors.collect::<Result<Vec<_>, _>>()?,
+            intermediates: &intermediates,
+            crls,
+            role,
+            now,
+        };
+        search.run(leaf)
     }
 }
 

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::findings::{Finding, Member, Report, State, Survey, assess, notes, tolerance};
 use super::health::{ReadCheck, failed_checks};
 use super::status::MemberStatus;
-use super::{limits, status, top};
+use super::{limits, public_status, status, top};
 use crate::http::reply::{self, Reply};
 use crate::state::App;
 
@@ -51,7 +51,7 @@ impl OwnSurvey {
         let mut status = status::describe(app, &view, &diagnostics, serves_v2).await;
         status.load = Some(top::for_doctor(app, is_root));
         if !is_root {
-            status.redact();
+            status = public_status::of(status);
         }
         let mut own = Some(State::Running {
             status: Box::new(status),

@@ -18,8 +18,10 @@ use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::sync::lock;
+use crate::telemetry::health_inputs::Obstacle;
 pub use crate::telemetry::recent::LoggedError;
 use crate::telemetry::recent::{self, WINDOW};
+use crate::telemetry::stuck_clients::StuckClient;
 use crate::usage::{Report, RuleUse};
 
 /// A slow disk must not delay the status, or the metrics that include it.
@@ -137,6 +139,9 @@ pub struct MemberStatus {
     pub(crate) has_peer_certificates: bool,
     /// The values of the flags that members are expected to share.
     pub(crate) settings: BTreeMap<String, String>,
+    /// What its last rehearsal of a restart has found.
+    pub(crate) obstacles: Vec<Obstacle>,
+    pub(crate) stuck_clients: Vec<StuckClient>,
 }
 
 /// The state of the connection to one peer.
@@ -154,42 +159,16 @@ pub struct PeerLink {
     pub error_kind: Option<String>,
     /// Why there is no connection.
     pub error: Option<String>,
+    /// The category of `redial_error`.
+    pub(crate) redial_error_kind: Option<String>,
+    /// Why a new connection would fail, although this one works.
+    pub(crate) redial_error: Option<String>,
 }
 
 impl MemberStatus {
     /// The age of a disk operation that takes long enough to make this member fall behind.
     pub(crate) fn disk_wait_seconds(&self) -> Option<f64> {
         self.oldest_disk_operation_seconds.filter(|&it| it >= 1.0)
-    }
-
-    /// Removes what only root may see: texts that may hold key names, paths or addresses, and who
-    /// has access.
-    pub(crate) fn redact(&mut self) {
-        for link in &mut self.peers {
-            link.error = link.error_kind.clone();
-        }
-        // A doubt may quote paths, and says what is exposed.
-        for doubts in [&mut self.doubts, &mut self.backup_doubts] {
-            doubts.truncate(1);
-            doubts.fill("a setting is doubtful; `quoratectl doctor` names it".to_owned());
-        }
-        if let Some(errors) = &mut self.recent_errors
-            && let Some(seconds_ago) = errors.iter().map(|it| it.seconds_ago).min()
-        {
-            *errors = vec![LoggedError {
-                text: "`quoratectl doctor` shows the text".to_owned(),
-                count: errors.iter().map(|it| it.count).sum(),
-                seconds_ago,
-            }];
-        }
-        self.token_key = None;
-        if self.auth_enabled {
-            self.limits.iter_mut().for_each(RuleUse::hide_name);
-        }
-        if let Some(load) = &mut self.load {
-            (load.clients, load.requests) = Default::default();
-        }
-        (self.guest_read, self.guest_write, self.guest_ranges) = Default::default();
     }
 }
 
@@ -232,6 +211,11 @@ pub(super) async fn describe(
             .as_ref()
             .map(|error| error.kind.as_str().to_owned()),
         error: peer.error.as_ref().map(|error| error.message.clone()),
+        redial_error_kind: peer
+            .redial_error
+            .as_ref()
+            .map(|it| it.kind.as_str().to_owned()),
+        redial_error: peer.redial_error.as_ref().map(ToString::to_string),
     });
     let hashes = diagnostics.recent_hashes.iter();
     let (format, now) = (diagnostics.membership.format(), Instant::now());
@@ -278,6 +262,8 @@ pub(super) async fn describe(
         client_certificates_required: Some(inputs.requires_certificates.get() == Some(&true)),
         has_peer_certificates: inputs.has_peer_certificates.get() == Some(&true),
         settings: inputs.settings.get().cloned().unwrap_or_default(),
+        obstacles: lock(&inputs.obstacles).clone(),
+        stuck_clients: inputs.stuck_clients(view, now),
         load: None,
         limits,
         auth_enabled: auth.is_enabled(),

@@ -13,6 +13,7 @@ use rustls::SupportedProtocolVersion;
 
 use super::data_dir::{self, Bypassed, EtcdData};
 use super::flags::Flags;
+use super::sources::Sources;
 use super::v3::{Http2Options, V3Options};
 use super::warnings::Warnings;
 use super::{HashCheckOptions, LogOptions, UsageError, memory, shared, tls, values};
@@ -62,6 +63,8 @@ pub struct Extended {
     pub(crate) http2: Http2Options,
     pub(crate) doubts: Vec<String>,
     pub(crate) shared_settings: BTreeMap<String, String>,
+    /// `None` if the configuration came from a pipe, which cannot be read again.
+    pub(crate) sources: Option<Sources>,
     /// Settings of the v3 API.
     pub v3: V3Options,
 }
@@ -110,6 +113,7 @@ impl Extended {
             http2: Http2Options::check(flags)?,
             doubts: Vec::new(),
             shared_settings: shared::settings(flags),
+            sources: None,
             v3: V3Options::check(flags, warnings)?,
         })
     }

@@ -27,6 +27,7 @@ pub(crate) mod memory;
 mod options;
 mod proxy;
 mod shared;
+mod sources;
 mod spelling;
 mod statefulset;
 mod table;
@@ -62,6 +63,7 @@ pub(crate) use v3::Http2Options;
 pub use v3::V3Options;
 
 use flags::{Flags, Setting};
+use sources::Sources;
 use warnings::Warnings;
 
 /// What the command line asks for.
@@ -102,7 +104,12 @@ pub fn parse_as(
     args: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Invocation, UsageError> {
-    let mut args = args.into_iter().peekable();
+    let sources = Sources {
+        arguments: args.into_iter().collect(),
+        environment: environment.into_iter().collect(),
+    };
+    let environment = sources.environment.clone();
+    let mut args = sources.arguments.iter().cloned().peekable();
     if args.next_if(|first| first == "gateway").is_some() {
         return Ok(match gateway::parse(args)? {
             gateway::Invocation::Start(options) => Invocation::Gateway(options),
@@ -133,6 +140,8 @@ pub fn parse_as(
     let mut options = options.map_err(|error| flags.origins().name(error))?;
     doubts::check_paths(&options, &mut warnings);
     (options.warnings, options.cluster.extended.doubts) = (warnings.all, warnings.doubts);
+    let is_pipe = flags.path("config-file").is_some_and(|it| !it.is_file());
+    options.cluster.extended.sources = (!is_pipe).then_some(sources);
     Ok(Invocation::Serve(Box::new(options)))
 }
 

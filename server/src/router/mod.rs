@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 use tokio::time::{timeout, timeout_at};
 
-use crate::admin::{health, metrics, queries, top, traffic};
+use crate::admin::{health, metrics, queries, rehearsal, top, traffic};
 use crate::admission::Budget;
 use crate::config::Options;
 use crate::http::body_reader::{ByteBody, pass_over};
@@ -204,6 +204,11 @@ impl Router {
         self.budget.count_in(Arc::clone(&app.process.activity));
         tokio::spawn(top::sample(Arc::clone(&app), self.budget()));
         tokio::spawn(metrics::sample(Arc::clone(&app)));
+        tokio::spawn(rehearsal::run(
+            Arc::clone(&app),
+            self.budget(),
+            options.clone(),
+        ));
         let v3 = Some(v3::start(Arc::clone(&app), options, log));
         self.set(Opened::Member { app, enabled, v3 });
     }

@@ -7,14 +7,16 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock};
-use std::time::{Duration, UNIX_EPOCH};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_core::replica::Impairment;
-use quorate_runtime::{BackupKind, Node, PeerTls, forced_from};
+use quorate_runtime::{BackupKind, Node, PeerTls, View, forced_from};
+use serde::{Deserialize, Serialize};
 use tracing::error;
 
 use super::recent::CounterHistory;
+use super::stuck_clients::{StuckClient, StuckClients};
 use crate::config::{Listen, Options};
 
 /// The file in the data directory with the cluster ID and the Unix time of the last snapshot that a
@@ -41,6 +43,38 @@ pub(crate) struct HealthInputs {
     pub(crate) request_limits: OnceLock<(usize, usize)>,
     pub(crate) settings: OnceLock<BTreeMap<String, String>>,
     pub(crate) counters: CounterHistory,
+    pub(crate) obstacles: Mutex<Vec<Obstacle>>,
+    pub(crate) stuck_watches: StuckClients,
+    /// Shared with the listeners' TLS, which exists earlier.
+    pub(crate) refused_certificates: OnceLock<Arc<StuckClients>>,
+}
+
+/// Something that harms no open connection or file, but would stop a new one or a restart.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Obstacle {
+    pub(crate) kind: ObstacleKind,
+    pub(crate) detail: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum ObstacleKind {
+    /// The member would not start.
+    Start,
+    Inodes,
+    ClientUrl,
+    /// It would start, but not as the same member. A later release's kinds count as this too.
+    #[serde(other)]
+    Change,
+}
+
+impl ObstacleKind {
+    pub(crate) fn with(self, detail: impl Into<String>) -> Obstacle {
+        Obstacle {
+            kind: self,
+            detail: detail.into(),
+        }
+    }
 }
 
 impl HealthInputs {
@@ -75,6 +109,20 @@ impl HealthInputs {
         }
     }
 
+    pub(crate) fn stuck_clients(&self, view: &View, now: Instant) -> Vec<StuckClient> {
+        let mut stuck = self.stuck_watches.report(now);
+        for watch in &mut stuck {
+            watch.detail += &format!(", dropped by a compaction or {}", history_limit(view));
+        }
+        stuck.extend(
+            self.refused_certificates
+                .get()
+                .into_iter()
+                .flat_map(|it| it.report(now)),
+        );
+        stuck
+    }
+
     /// Records that a client has saved a snapshot whose state is `age` old, unless a newer snapshot
     /// is known. Blocks to write the file.
     pub(crate) fn record_snapshot(&self, node: &Node, age: Duration) {
@@ -99,6 +147,22 @@ impl HealthInputs {
         let record = fs::read_to_string(&self.snapshot_file).ok()?;
         let taken_at = record.strip_prefix(&format!("{cluster_id:x} "))?;
         unix_time().checked_sub(Duration::from_secs(taken_at.trim().parse().ok()?))
+    }
+}
+
+/// The limit that history is closest to.
+fn history_limit(view: &View) -> String {
+    let settings = &view.settings;
+    let events = view.status.revision.0.saturating_sub(view.oldest.0) + 1;
+    if settings.history_events > 0 && events > settings.history_events / 2 {
+        format!("--history-events={}", settings.history_events)
+    } else if view.history_bytes >= settings.history_bytes / 2 {
+        format!("--history-bytes={}", settings.history_bytes)
+    } else {
+        format!(
+            "--history-age={:?}, or before a restore or swap",
+            settings.history_age
+        )
     }
 }
 

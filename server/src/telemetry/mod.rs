@@ -12,6 +12,7 @@ pub mod process;
 pub(crate) mod recent;
 pub(crate) mod scrape;
 pub(crate) mod security;
+pub(crate) mod stuck_clients;
 pub mod systemd;
 pub mod timing;
 

@@ -12,8 +12,10 @@ use rustls::{ServerConfig, SupportedCipherSuite, SupportedProtocolVersion};
 use tracing::warn;
 
 use super::H2;
+use super::refused::RecordingVerifier;
 use super::server_name::{RestoringVerifier, restoring_suite};
 use crate::config::ClientTls;
+use crate::telemetry::stuck_clients::StuckClients;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Audience {
@@ -44,6 +46,7 @@ pub(super) struct Files {
     pub(super) versions: Vec<&'static SupportedProtocolVersion>,
     pub(super) cert: PathBuf,
     pub(super) key: PathBuf,
+    pub(super) refused: Arc<StuckClients>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -62,13 +65,16 @@ pub(super) struct Serving {
 }
 
 impl Files {
-    fn verifier(&self, read: &Read) -> Result<Option<Verifier>, String> {
+    fn verifier(&self, read: &Read) -> Result<Option<RecordingVerifier>, String> {
         let Some(trusted_ca) = &read.trusted_ca else {
             return Ok(None);
         };
         let verifier = Verifier::new(trusted_ca)?.with_crls(read.revoked.as_ref())?;
         let host = self.tls.allowed_host.clone().map(NameRule::Host);
-        Ok(Some(verifier.with_names(host)))
+        Ok(Some(RecordingVerifier {
+            inner: verifier.with_names(host),
+            refused: Arc::clone(&self.refused),
+        }))
     }
 
     fn config(

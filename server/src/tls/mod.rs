@@ -6,6 +6,7 @@
 mod files;
 mod quic;
 mod refusal;
+mod refused;
 mod self_signed;
 mod server_name;
 
@@ -28,6 +29,7 @@ use tracing::{debug, warn};
 
 use crate::config::ClientTls;
 use crate::net::socket::Stream;
+use crate::telemetry::stuck_clients::StuckClients;
 pub(crate) use files::Audience;
 use files::Files;
 use refusal::Refusal;
@@ -106,6 +108,7 @@ impl Tls {
                 versions: versions.to_vec(),
                 cert,
                 key,
+                refused: Arc::default(),
             })
         });
         Ok(Self {
@@ -116,6 +119,10 @@ impl Tls {
 
     pub(crate) fn requires_certificate(&self) -> bool {
         self.files.source().tls.asks()
+    }
+
+    pub(crate) fn refused_certificates(&self) -> Arc<StuckClients> {
+        Arc::clone(&self.files.source().refused)
     }
 
     pub(crate) async fn reload_forever(self: Arc<Self>, handles_sighup: bool) {

@@ -172,7 +172,7 @@ async fn start_watch(
             params,
             &head.headers,
             permit.kinds(),
-            Record::of(head),
+            Some(head),
         )
         .await;
         started.map(|reply| watch::revocable(reply, access, &head.headers))

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{self, HeaderMap, HeaderValue};
+use http::request::Parts;
 use quorate_core::replica::Impairment;
 use quorate_core::store::{Event, Filter, Header, NodeKinds, Path};
 use quorate_core::{EndReason, RequestError, V2Index};
@@ -87,8 +88,9 @@ pub(super) async fn serve_restricted(
     params: &Params,
     request_headers: &HeaderMap,
     kinds: NodeKinds,
-    record: Option<&Record>,
+    head: Option<&Parts>,
 ) -> Result<Reply, Error> {
+    let record = head.and_then(Record::of);
     let denied_key = kinds.hidden_key(&path);
     let filter = Filter {
         path,
@@ -137,6 +139,17 @@ pub(super) async fn serve_restricted(
     } else {
         node.watch_once(filter, since).await
     };
+    if let (Err(WatchError::Ended(end)), Some((head, record))) = (&started, head.zip(record))
+        && matches!(end.reason, EndReason::Cleared { .. })
+    {
+        // Otherwise a v2 client is only identified once it has its response.
+        app.identify(head);
+        let start = format!("v2 index {}", end.resume.0);
+        app.process
+            .health
+            .stuck_watches
+            .record_watch(record, &start);
+    }
     let (header, watcher) = started.map_err(|error| start_error(&node, error))?;
     let reply = stream_reply(header, watcher, reply::JSON, None);
     if request_headers

@@ -11,11 +11,13 @@
 mod access;
 mod backup;
 mod bottleneck;
+mod clients;
 mod cluster;
 mod finding;
 mod limits;
 mod recovery;
 mod resources;
+mod restart;
 mod series;
 mod settings;
 mod signals;
@@ -47,6 +49,8 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
     findings.extend(access::check(survey));
     findings.extend(limits::check(survey));
     findings.extend(settings::check(survey));
+    findings.extend(restart::check(survey));
+    findings.extend(clients::check(survey));
     findings.extend(signals::check(survey));
     findings.extend(bottleneck::check(survey));
     let (mut backup, recovery) = (backup::check(survey), recovery::check(survey));
@@ -67,6 +71,7 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
 pub fn notes(survey: &Survey, findings: &[Finding]) -> Vec<Note> {
     let mut notes = Vec::from_iter(tolerance::note(survey, findings));
     notes.extend(backup::emptiness(survey));
+    notes.extend(clients::notes(survey));
     notes.extend(limits::notes(survey));
     notes.extend(settings::notes(survey));
     notes

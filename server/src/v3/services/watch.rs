@@ -56,6 +56,8 @@ struct Session {
     channel: WatchChannel,
     machine: WatchSession,
     gauged_watches: usize,
+    /// The last revision from which the client has asked to watch, or 0.
+    start_revision: i64,
     ticks: Ticks,
     /// Whether [`Self::poll_input`] last polled the requests, rather than the notifications.
     is_requests_turn: bool,
@@ -76,6 +78,7 @@ impl Session {
             channel: call.watch_channel(),
             machine: WatchSession::new(StreamLimits::default()),
             gauged_watches: 0,
+            start_revision: 0,
             ticks: Ticks::new(call.node.auth_changes(), progress_interval),
             is_requests_turn: false,
             charge: call.record.charge(0),
@@ -220,6 +223,9 @@ impl Session {
             }
             (self.call.record).facts(|facts| facts.on_watch(&filter.keys.key));
         }
+        if request.start_revision > 0 {
+            self.start_revision = request.start_revision;
+        }
         let mut options = WatchOptions::default();
         options.id = request.watch_id;
         options.prev_kv = request.prev_kv;
@@ -261,7 +267,14 @@ impl Session {
         response.canceled = true;
         let text = &mut response.cancel_reason;
         match reason {
-            CancelReason::Compacted(revision) => response.compact_revision = revision,
+            CancelReason::Compacted(revision) => {
+                response.compact_revision = revision;
+                if (1..revision).contains(&self.start_revision) {
+                    let stuck = &self.call.api.app.process.health.stuck_watches;
+                    let start = format!("revision {}", self.start_revision);
+                    stuck.record_watch(&self.call.record, &start);
+                }
+            }
             CancelReason::HistoryLost => {
                 response.compact_revision = self.call.node.v3_header().revision;
             }

@@ -8,6 +8,7 @@
 
 mod errors;
 mod incidents;
+mod outlook;
 mod recent;
 mod scenarios;
 mod signals;

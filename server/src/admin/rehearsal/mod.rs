@@ -1,0 +1,66 @@
+//! Rehearses what a restart or a new client would need, and records the obstacles for the health
+//! checks. The peer transport does the same for its connections.
+
+mod client_urls;
+mod restart;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::admission::Budget;
+use crate::config::Options;
+use crate::state::App;
+use crate::sync::{lock, stopping};
+use crate::telemetry::health_inputs::Obstacle;
+use client_urls::ClientUrls;
+use restart::Restart;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Near the limit on connections, one of our own could evict a client's.
+const FREE_CONNECTIONS_MIN: usize = 64;
+
+/// Runs until the member stops.
+pub(crate) async fn run(app: Arc<App>, budget: Arc<Budget>, options: Options) {
+    let mut shutdown = pin!(stopping(&app.node));
+    let Ok(mut rehearsal) = spawn_blocking(move || Rehearsal::new(options)).await else {
+        return;
+    };
+    loop {
+        let may_connect = budget.free_slots() >= FREE_CONNECTIONS_MIN && budget.is_plentiful();
+        let step = spawn_blocking(move || (rehearsal.obstacles(may_connect), rehearsal));
+        let Ok((obstacles, returned)) = step.await else {
+            return;
+        };
+        rehearsal = returned;
+        *lock(&app.process.health.obstacles) = obstacles;
+        if timeout(INTERVAL, &mut shutdown).await.is_ok() {
+            return;
+        }
+    }
+}
+
+struct Rehearsal {
+    client_urls: ClientUrls,
+    restart: Restart,
+}
+
+impl Rehearsal {
+    fn new(options: Options) -> Self {
+        Self {
+            client_urls: ClientUrls::new(&options),
+            restart: Restart::new(options),
+        }
+    }
+
+    #[inline(never)] // `benches/instructions.py` finds periodic work by name.
+    fn obstacles(&mut self, may_connect: bool) -> Vec<Obstacle> {
+        let mut obstacles = self.restart.obstacles();
+        obstacles.extend(self.client_urls.obstacles(may_connect));
+        obstacles
+    }
+}

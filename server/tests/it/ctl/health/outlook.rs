@@ -1,0 +1,151 @@
+//! States in which every request succeeds, but the next restart or some client would fail.
+
+use std::fs;
+
+use crate::support::assert_contains;
+use crate::support::authority::{Authority, expired};
+use crate::support::cluster::Cluster;
+use crate::support::ctl::{Ctl, with_cluster};
+use crate::support::tls_files::TlsFiles;
+
+async fn doctor(ctl: &Ctl, flags: &str) -> String {
+    let line = format!("doctor --min-free-disk=0 {flags}");
+    ctl.spawn(line.trim_end()).finish().await.stdout
+}
+
+async fn await_finding(cluster: &Cluster, ctl: &Ctl, text: &str) {
+    cluster
+        .eventually(text, async || doctor(ctl, "").await.contains(text))
+        .await;
+}
+
+#[tokio::test]
+async fn a_peer_certificate_from_the_wrong_ca_is_found_while_the_connections_last() {
+    let (mut cluster, files) = (Cluster::new(2, &[]).with_https_peers(), TlsFiles::new());
+    for (member, name) in ["a", "b"].into_iter().enumerate() {
+        let (cert, key) = files.save(name, files.authority.sign(name, |_| {}));
+        let flags = vec![
+            format!("--peer-cert-file={}", cert.display()),
+            format!("--peer-key-file={}", key.display()),
+            files.flag("peer-trusted-ca-file", "ca"),
+        ];
+        cluster.set_flags(member, flags);
+        cluster.run(member);
+    }
+    cluster.leader().await;
+    let ctl = Ctl::new(&cluster.addresses());
+    files.save("a", Authority::new("wrong").sign("a", |_| {}));
+    await_finding(
+        &cluster,
+        &ctl,
+        "FAIL  restart: m0 could not connect to m1 again",
+    )
+    .await;
+    ctl.ok("put a 1").await;
+    files.save("a", files.authority.sign("a", |_| {}));
+    cluster
+        .eventually("the repair", async || {
+            !doctor(&ctl, "").await.contains("restart: ")
+        })
+        .await;
+}
+
+#[tokio::test]
+async fn differing_settings_and_edits_of_the_configuration_file_are_reported() {
+    let mut cluster = Cluster::new(2, &[]);
+    let file = cluster.path("private.yaml");
+    fs::write(&file, "enable-ui: false\ncheckpoint-interval: 300s").expect("written");
+    cluster.run_with(0, &[&format!("--config-file={}", file.display())]);
+    cluster.run(1);
+    let ctl = Ctl::new(&cluster.addresses());
+    await_finding(
+        &cluster,
+        &ctl,
+        "note  settings: --enable-ui differs: false on m0",
+    )
+    .await;
+    assert_eq!(doctor(&ctl, "").await.matches(" differs: ").count(), 1);
+    for (edit, finding) in [
+        (
+            "force-new-cluster: true",
+            "WARN  restart: m0 may not rejoin",
+        ),
+        (
+            "audit-log-file: /dev/null/audit",
+            "m0 could not start again: /dev/null/audit",
+        ),
+        ("enable-ui: [", "private.yaml"),
+    ] {
+        fs::write(&file, edit).expect("written");
+        await_finding(&cluster, &ctl, finding).await;
+    }
+    let public = cluster.get(1, "/admin/health?members=all").await.body;
+    assert_contains(&public, "m0 could not start again");
+    assert!(!public.contains("private.yaml"), "{public}");
+}
+
+#[tokio::test]
+async fn a_stuck_watch_is_named_with_the_limit() {
+    let (cluster, ctl) = with_cluster(1, &["--history-events=2"]).await;
+    for _ in 0..10 {
+        ctl.ok("put /busy 1").await;
+    }
+    for (line, start) in [
+        ("watch /a --rev 2", "revision 2"),
+        ("watch /a --after-index 1", "v2 index 2"),
+    ] {
+        let text = format!("{start}, dropped by a compaction or --history-events=2");
+        let is_named = async || {
+            ctl.spawn(line).finish().await;
+            doctor(&ctl, "").await.contains(&text)
+        };
+        cluster.eventually(&text, is_named).await;
+    }
+    assert_contains(&doctor(&ctl, "").await, "WARN  clients: 127.0.0.1 (");
+}
+
+#[tokio::test]
+async fn a_refused_certificate_is_reported_only_if_the_trusted_ca_has_issued_it() {
+    let (mut cluster, files) = (Cluster::new(1, &[]), TlsFiles::new());
+    let ctl = Ctl(format!("https://{}", cluster.addresses()[0]));
+    let mut flags = files.flags(&[&files.flag("trusted-ca-file", "ca")]);
+    flags.extend(["listen", "advertise"].map(|it| format!("--{it}-client-urls={}", ctl.0)));
+    cluster.set_flags(0, flags);
+    cluster.run(0);
+    let [stranger, alice, root] = [
+        (
+            "stranger",
+            Authority::new("other").sign("stranger", expired),
+        ),
+        ("alice", files.authority.sign("alice", expired)),
+        ("root", files.authority.sign("root", |_| {})),
+    ]
+    .map(|(name, pair)| {
+        let (cert, key) = files.save(name, pair);
+        format!(
+            "--insecure-skip-tls-verify --cert={} --key={}",
+            cert.display(),
+            key.display()
+        )
+    });
+    let is_reported = async || {
+        for client in [&stranger, &alice] {
+            ctl.spawn(&format!("ls {client}")).finish().await;
+        }
+        doctor(&ctl, &root)
+            .await
+            .contains("refusing the certificate of \"alice\"")
+    };
+    cluster.eventually("the refusals", is_reported).await;
+    assert!(!doctor(&ctl, &root).await.contains("stranger"));
+
+    files.install(&Authority::new("wrong").sign("m0", |_| {}));
+    let is_reported = async || {
+        doctor(&ctl, &root)
+            .await
+            .contains("no longer passes a handshake")
+    };
+    cluster
+        .eventually("the member's own certificate", is_reported)
+        .await;
+}
