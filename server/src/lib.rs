@@ -40,6 +40,8 @@
 //! | Announce | To propose this member's name, client URLs and history limits |
 //! | Doubt | A warning about a valid setting whose likeliest misreading deletes or exposes data |
 //! | Finding | The result of one check of `quoratectl doctor`, with a severity and a fix |
+//! | Note | A result of those checks that may be intended, and so has no severity |
+//! | Obstacle | What a *rehearsal* finds would fail at a restart, or for a new connection |
 //! | Survey | The reports of all members, which those checks read |
 //! | Frame | The request counts of five seconds, for `top` |
 //! | Upstream | From a proxy or gateway to a member |

@@ -15,9 +15,10 @@ use quorate_core::store::{Command, Operation, Publish};
 use quorate_core::wal::WalLimits;
 use quorate_runtime::{DirectoryState, Fatal, Node, PeerTls, Running, StartError, View};
 use tokio::sync::{oneshot, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tracing::{debug, info, warn};
 
+use crate::admin::events;
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::memory::memory_limit;
 use crate::config::{
@@ -32,6 +33,7 @@ use crate::proxy::{self, Proxy, ProxyError};
 use crate::router::{Backend, Router};
 use crate::state::App;
 use crate::statefulset::Pod;
+use crate::telemetry::event_log::Run;
 use crate::telemetry::logging::LogLevel;
 use crate::tls::{Audience, DeferredTls, Tls, TlsError};
 
@@ -66,7 +68,7 @@ pub struct Server {
 
 #[derive(Debug)]
 enum Mode {
-    Member(Running),
+    Member(Running, Run),
     /// The member learned during startup that it was removed, and has stopped.
     Removed,
     /// The proxy's background tasks, which end when dropped.
@@ -235,6 +237,10 @@ impl Server {
             data_dir = %options.data_dir.display(),
             "member started"
         );
+        let data_dir = options.data_dir.clone();
+        let run = spawn_blocking(move || Run::begin(&data_dir))
+            .await
+            .map_err(io::Error::other)??;
         receipt.store().await;
         default_quota.store();
         // A generated certificate is kept in the data directory, which is locked only from here on.
@@ -244,16 +250,21 @@ impl Server {
         }
         router.set_starting_member(node.clone());
 
+        tokio::spawn(events::record_cluster(node.clone(), Arc::clone(&run.log)));
         let ready = spawn_startup_tasks(&node, &options);
         tokio::select! {
             // Even without a leader, the member can serve local reads and its status.
             _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, ready) => {}
             ended = running.ended() => {
-                ended?;
+                ended.inspect_err(|_| run.fail())?;
                 return Ok(Self { serving, mode: Mode::Removed, pod });
             }
         }
         let app = App::new(node, &options, log_level);
+        app.process
+            .health
+            .events
+            .get_or_init(|| Arc::clone(&run.log));
         if let Some(tls) = tls.get() {
             app.process
                 .health
@@ -261,7 +272,7 @@ impl Server {
                 .get_or_init(|| tls.refused_certificates());
         }
         router.open_member(app, &options);
-        let mode = Mode::Member(running);
+        let mode = Mode::Member(running, run);
         Ok(Self { serving, mode, pod })
     }
 
@@ -356,10 +367,10 @@ impl Server {
         for address in self.metrics_addresses() {
             info!(%address, "serving metrics");
         }
-        let mut running = match self.mode {
-            Mode::Member(running) => {
+        let (mut running, run) = match self.mode {
+            Mode::Member(running, run) => {
                 log_etcd_ready_lines(&self.serving.listen);
-                running
+                (running, run)
             }
             Mode::Removed => return Ok(()),
             Mode::Proxy(_tasks) => {
@@ -373,7 +384,7 @@ impl Server {
         tokio::select! {
             () = stop => info!("stopping"),
             ended = running.ended() => {
-                ended?;
+                ended.inspect_err(|_| run.fail())?;
                 // The member was removed. The response to that request may not be sent yet.
                 self.serving.stop.send_replace(true);
                 let _ = tokio::time::timeout(REMOVED_GRACE, self.serving.task).await;
@@ -386,7 +397,7 @@ impl Server {
         running.ask_to_stop();
         // The panic hook has already reported any panic.
         let _ = self.serving.task.await;
-        Ok(running.ended().await?)
+        Ok(running.ended().await.inspect_err(|_| run.fail())?)
     }
 }
 

@@ -48,6 +48,8 @@ pub(crate) enum Command {
     Status,
     /// Look for problems and explain how to fix them
     Doctor(doctor::Doctor),
+    /// Show the starts, crashes, elections and findings of all members
+    Events,
     /// Show which clients, prefixes and methods load the cluster
     Top(top::Top),
     /// Show which prefixes and keys fill the store and its history
@@ -104,7 +106,8 @@ fn with_late_flags(command: clap::Command) -> clap::Command {
     match command.get_name() {
         "snapshot" => command.mut_subcommand("convert", with_late_flags),
         "tree" | "history" | "undo" | "status" | "doctor" | "top" | "du" | "limit" | "purge"
-        | "backup" | "export" | "import" | "bench" | "dev" | "convert" | "init" | "cert" => {
+        | "backup" | "export" | "import" | "bench" | "dev" | "convert" | "init" | "cert"
+        | "events" => {
             // clap copies the value of a global flag up to `Options`.
             let flag = |id, long| Arg::new(id).long(long).global(true).hide(true);
             command.args([
@@ -133,6 +136,7 @@ impl Command {
                 | Self::Elect(lock::Elect { listen: true, .. })
                 | Self::Status
                 | Self::Doctor(_)
+                | Self::Events
                 | Self::Top(_)
                 | Self::Du(_)
                 | Self::Limit(limit::Command::List)

@@ -11,7 +11,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Common commands", "put get del watch txn lease lock elect"),
     (
         "Cluster commands",
-        "status doctor top du limit endpoint member move-leader alarm compaction defrag",
+        "status doctor events top du limit endpoint member move-leader alarm compaction defrag",
     ),
     ("Access control commands", "init cert user role auth"),
     (

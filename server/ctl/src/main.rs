@@ -51,6 +51,7 @@ mod job;
 mod limit;
 mod lock;
 mod member;
+mod member_events;
 mod options;
 mod output;
 mod policy;
@@ -101,6 +102,7 @@ impl Command {
             Self::Elect(command) => command.run(options).await,
             Self::Status => status::run(options).await,
             Self::Doctor(command) => command.run(options).await,
+            Self::Events => member_events::run(options).await,
             Self::Top(command) => command.run(options).await,
             Self::Du(command) => command.run(options).await,
             Self::Limit(command) => command.run(options).await,

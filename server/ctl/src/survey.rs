@@ -18,7 +18,7 @@ use crate::options::Options;
 const PRIORITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Longer than the 3 s that a member waits for the others.
-const COLLECTION_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const COLLECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Survey> {
     let advertised = members.iter().flat_map(|member| &member.client_urls);

@@ -29,6 +29,7 @@ pub(super) enum Query {
         root: Option<Reader>,
     },
     Traffic,
+    Events,
 }
 
 /// A client that the asking member has authenticated. Its credentials stay there.

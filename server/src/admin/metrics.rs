@@ -7,24 +7,21 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Response};
-use prometheus_client::registry::Registry;
-use quorate_runtime::{Node, encode_metrics};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::collect::{self, Reader};
-use super::findings::counters;
+use super::events::FindingRecorder;
+use super::findings::{Finding, counters};
 use super::health::ReadCheck;
 use super::own_health::{Audience, OwnSurvey};
-use super::{cluster_health, limits, reserve};
-use crate::admission::rules;
+use super::{cluster_health, reserve};
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::state::App;
 use crate::sync::stopping;
 use crate::telemetry::scrape::Scraper;
-use crate::usage::RuleUse;
 
 const RESPONSE_BYTES: usize = 128 << 10;
 
@@ -64,24 +61,39 @@ pub(crate) async fn findings(app: &App, head: &Parts, serves_v2: bool) -> Result
     Ok(survey.reply(&String::from_utf8_lossy(metrics.body())))
 }
 
-/// Samples the counters that the health checks read, until the member stops.
+/// Samples the counters that the health checks read, and records the findings that appear or clear,
+/// until the member stops.
 pub(crate) async fn sample(app: Arc<App>) {
     let mut shutdown = pin!(stopping(&app.node));
+    let mut recorder = app
+        .process
+        .health
+        .events
+        .get()
+        .cloned()
+        .map(FindingRecorder::new);
     while timeout(SAMPLE_INTERVAL, &mut shutdown).await.is_err() {
-        let node = app.node.clone();
-        let mut rules = rules::report(&node, &node.auth(), |_| true).await;
-        rules.iter_mut().for_each(RuleUse::hide_name);
-        if let Ok(text) = spawn_blocking(move || read_counters(&node, &rules)).await {
-            app.process.health.counters.push(Instant::now(), text);
+        let Ok(mut survey) = OwnSurvey::take(&app, Audience::Anyone, ReadCheck::Skip).await else {
+            continue;
+        };
+        survey.hide_rule_names();
+        let app = Arc::clone(&app);
+        let findings = spawn_blocking(move || take_sample(&app, survey)).await;
+        if let (Ok(findings), Some(recorder)) = (findings, &mut recorder) {
+            recorder.update(&findings);
         }
     }
 }
 
 #[inline(never)] // `benches/instructions.py` finds periodic work by name.
-fn read_counters(node: &Node, rules: &[RuleUse]) -> String {
-    let mut registry = Registry::default();
-    limits::register_metrics(&mut registry, rules);
-    counters(&(node.metrics().encode() + &encode_metrics(&registry)))
+fn take_sample(app: &App, mut survey: OwnSurvey) -> Vec<Finding> {
+    app.process.look_at_process();
+    let text = app.node.metrics().encode() + &survey.encode_rules();
+    app.process
+        .health
+        .counters
+        .push(Instant::now(), counters(&text));
+    survey.findings(&text)
 }
 
 async fn scrape_charged(

@@ -6,6 +6,7 @@ pub(crate) mod cluster_health;
 mod collect;
 pub mod debug;
 pub(crate) mod du;
+pub(crate) mod events;
 #[doc(hidden)]
 pub mod findings;
 pub mod health;

@@ -19,6 +19,7 @@ use super::status::MemberStatus;
 use super::{limits, public_status, status, top};
 use crate::http::reply::{self, Reply};
 use crate::state::App;
+use crate::usage::RuleUse;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Audience {
@@ -101,7 +102,16 @@ impl OwnSurvey {
         })
     }
 
-    fn findings(&mut self, text: &str) -> Vec<Finding> {
+    /// Anyone may see the prefixes of rules while authentication is off, but no file may hold them.
+    pub(super) fn hide_rule_names(&mut self) {
+        for report in &mut self.survey.reports {
+            if let State::Running { status, .. } = &mut report.state {
+                status.limits.iter_mut().for_each(RuleUse::hide_name);
+            }
+        }
+    }
+
+    pub(super) fn findings(&mut self, text: &str) -> Vec<Finding> {
         for report in &mut self.survey.reports {
             if let State::Running { metrics, .. } = &mut report.state {
                 *metrics = Ok(text.to_owned());
@@ -134,6 +144,11 @@ impl OwnSurvey {
             "Result of a check of doctor on this member: 0 ok, 1 unknown, 2 warning, 3 failure",
             family,
         );
+        encode_metrics(&registry) + &self.encode_rules()
+    }
+
+    pub(super) fn encode_rules(&self) -> String {
+        let mut registry = Registry::default();
         for (_, status) in self.survey.running() {
             limits::register_metrics(&mut registry, &status.limits);
         }

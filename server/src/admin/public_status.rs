@@ -50,6 +50,7 @@ pub(super) fn of(mut status: MemberStatus) -> MemberStatus {
         clock_seconds: status.clock_seconds,
         counters_ten_minutes_ago: status.counters_ten_minutes_ago,
         counters_one_minute_ago: status.counters_one_minute_ago,
+        crash_ages: status.crash_ages,
         limits: status.limits,
         peers: status.peers.into_iter().map(link).collect(),
         misplaced_log: status.misplaced_log.map(|_| misplaced),

@@ -63,6 +63,10 @@ async fn respond(
             let report = cluster_health::observe(app, root, serves_v2).await;
             Ok(json!(report.ok_or("it is stopping")?))
         }
+        Query::Events => {
+            let log = app.process.health.events.get();
+            Ok(json!(log.ok_or("it keeps no events")?.events()))
+        }
         Query::Traffic => Ok(json!(traffic::Series::of(app))),
     }
 }

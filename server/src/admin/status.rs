@@ -142,6 +142,8 @@ pub struct MemberStatus {
     /// What its last rehearsal of a restart has found.
     pub(crate) obstacles: Vec<Obstacle>,
     pub(crate) stuck_clients: Vec<StuckClient>,
+    /// The seconds since each start that followed an unclean stop.
+    pub(crate) crash_ages: Vec<u64>,
 }
 
 /// The state of the connection to one peer.
@@ -264,6 +266,11 @@ pub(super) async fn describe(
         settings: inputs.settings.get().cloned().unwrap_or_default(),
         obstacles: lock(&inputs.obstacles).clone(),
         stuck_clients: inputs.stuck_clients(view, now),
+        crash_ages: inputs
+            .events
+            .get()
+            .map(|it| it.crash_ages())
+            .unwrap_or_default(),
         load: None,
         limits,
         auth_enabled: auth.is_enabled(),

@@ -6,8 +6,8 @@ use http::{Method, Request, StatusCode, Version, header};
 use http_body::Body as _;
 
 use crate::admin::{
-    backup, backup_log, cluster_health, debug, du, health, history, limits, metrics, purge, top,
-    traffic,
+    backup, backup_log, cluster_health, debug, du, events, health, history, limits, metrics, purge,
+    top, traffic,
 };
 use crate::admission::Record;
 use crate::config::EtcdVersion;
@@ -164,6 +164,7 @@ impl App {
             b"/admin/top" => Box::pin(top::serve(self, head)).await,
             b"/admin/limits" => Box::pin(limits::serve(self, head, body)).await,
             b"/admin/traffic" => Ok(Box::pin(traffic::serve(self, head)).await),
+            b"/admin/events" => Ok(Box::pin(events::serve(self, head)).await),
             b"/admin/revision" => Box::pin(history::revision(self, head)).await,
             b"/admin/backup/image" => Box::pin(backup_log::image(self, head)).await,
             b"/admin/log" => Box::pin(backup_log::log(self, head)).await,

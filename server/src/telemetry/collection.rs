@@ -9,11 +9,12 @@ use tokio::sync::Mutex;
 
 const CACHED_FOR: Duration = Duration::from_secs(1);
 
-/// These allow eight queries at a time, and a peer connection takes seven. If all are in use, the
-/// last query shows that peer as busy.
+/// These allow nine queries at a time, and a peer connection takes seven. If all are in use, the
+/// last ones show that peer as busy.
 #[derive(Debug)]
 pub(crate) struct Collections {
     pub(crate) traffic: Cached,
+    pub(crate) events: Cached,
     pub(crate) public_health: Cached,
     pub(crate) root_health: Cached,
     pub(crate) statuses: Cached,
@@ -30,6 +31,7 @@ impl Collections {
     pub(super) fn new() -> Self {
         Self {
             traffic: Cached::default(),
+            events: Cached::default(),
             public_health: Cached::default(),
             root_health: Cached::default(),
             statuses: Cached::default(),

@@ -15,6 +15,7 @@ use quorate_runtime::{BackupKind, Node, PeerTls, View, forced_from};
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
+use super::event_log::EventLog;
 use super::recent::CounterHistory;
 use super::stuck_clients::{StuckClient, StuckClients};
 use crate::config::{Listen, Options};
@@ -43,6 +44,7 @@ pub(crate) struct HealthInputs {
     pub(crate) request_limits: OnceLock<(usize, usize)>,
     pub(crate) settings: OnceLock<BTreeMap<String, String>>,
     pub(crate) counters: CounterHistory,
+    pub(crate) events: OnceLock<Arc<EventLog>>,
     pub(crate) obstacles: Mutex<Vec<Obstacle>>,
     pub(crate) stuck_watches: StuckClients,
     /// Shared with the listeners' TLS, which exists earlier.

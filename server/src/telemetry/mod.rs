@@ -4,6 +4,7 @@ mod audit_file;
 pub(crate) mod certificates;
 mod collection;
 pub mod counters;
+pub(crate) mod event_log;
 pub(crate) mod health_inputs;
 mod log_file;
 mod log_queue;

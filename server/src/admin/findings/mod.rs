@@ -13,6 +13,7 @@ mod backup;
 mod bottleneck;
 mod clients;
 mod cluster;
+mod crashes;
 mod finding;
 mod limits;
 mod recovery;
@@ -51,6 +52,7 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
     findings.extend(settings::check(survey));
     findings.extend(restart::check(survey));
     findings.extend(clients::check(survey));
+    findings.extend(crashes::check(survey));
     findings.extend(signals::check(survey));
     findings.extend(bottleneck::check(survey));
     let (mut backup, recovery) = (backup::check(survey), recovery::check(survey));
@@ -72,6 +74,7 @@ pub fn notes(survey: &Survey, findings: &[Finding]) -> Vec<Note> {
     let mut notes = Vec::from_iter(tolerance::note(survey, findings));
     notes.extend(backup::emptiness(survey));
     notes.extend(clients::notes(survey));
+    notes.extend(crashes::notes(survey));
     notes.extend(limits::notes(survey));
     notes.extend(settings::notes(survey));
     notes

@@ -149,3 +149,33 @@ async fn a_refused_certificate_is_reported_only_if_the_trusted_ca_has_issued_it(
         .eventually("the member's own certificate", is_reported)
         .await;
 }
+
+#[tokio::test]
+async fn a_crash_loop_is_a_finding_and_the_events_name_no_key() {
+    let (mut cluster, ctl) = with_cluster(3, &[]).await;
+    ctl.ok("put /private/key 1").await;
+    ctl.ok("limit set --prefix /private/ --keys 1").await;
+    for _ in 0..3 {
+        cluster.kill(0);
+        cluster.run_until_serving(0).await;
+    }
+    cluster.shut_down(0).await;
+    ctl.warns("events", "the events of m0 are missing").await;
+    cluster.run_until_serving(0).await;
+    await_finding(&cluster, &ctl, "m0 has had 3 unclean stops").await;
+    let is_recorded = async || ctl.ok("events").await.contains("finding   limits: rule");
+    cluster.eventually("a finding", is_recorded).await;
+    let events = ctl.ok("events").await;
+    for (text, count) in [
+        ("m0   crash", 3),
+        ("m0   stop", 1),
+        ("are m0, m1, m2", 1),
+        ("private", 0),
+    ] {
+        assert_eq!(events.matches(text).count(), count, "{text}: {events}");
+    }
+    assert_contains(&events, " leads term ");
+    ctl.ok("del /private/key").await;
+    let is_cleared = async || ctl.ok("events").await.contains("cleared   limits: rule");
+    cluster.eventually("its end", is_cleared).await;
+}

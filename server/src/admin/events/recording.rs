@@ -1,0 +1,128 @@
+//! Adds elections, changes of the membership, and findings to the event log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::NodeId;
+use quorate_runtime::{Node, View};
+use tokio::time::sleep;
+
+use crate::admin::findings::{Finding, Severity};
+use crate::sync::stopping;
+use crate::telemetry::event_log::{EventLog, Kind};
+
+const CATCH_UP_POLL: Duration = Duration::from_millis(500);
+
+/// Runs until the member stops.
+pub(crate) async fn record_cluster(node: Node, log: Arc<EventLog>) {
+    let (mut leader, mut members) = (node.leader_changes(), node.member_changes());
+    loop {
+        let is_complete = node
+            .view()
+            .await
+            .is_ok_and(|view| record_view(&node, &view, &log));
+        tokio::select! {
+            () = stopping(&node) => return,
+            Ok(()) = leader.changed() => {}
+            Ok(()) = members.changed() => {}
+            () = sleep(CATCH_UP_POLL), if !is_complete => {}
+        }
+    }
+}
+
+/// Returns `false` if it must be called again, because the member has not caught up.
+fn record_view(node: &Node, view: &View, log: &EventLog) -> bool {
+    let (membership, status) = (node.membership(), &view.status);
+    let name = |id: NodeId| {
+        let identity = membership
+            .members()
+            .get(&id)
+            .and_then(|it| it.identity.as_ref());
+        let published = view.members.get(&id).map(|it| &it.name);
+        published
+            .or(identity.map(|it| &it.name))
+            .map_or(id.to_string(), String::clone)
+    };
+    // While a restarted member applies its log again, it passes through old memberships.
+    let is_current = status.applied.term == status.term && status.applied.index >= status.committed;
+    let Some(leader) = status.leader.filter(|_| is_current) else {
+        return false;
+    };
+    log.record_state(
+        Kind::Election,
+        &format!("{} leads term {}", name(leader), status.term.0),
+    );
+    let mut members = Vec::from_iter(membership.members().keys().map(|&id| {
+        name(id)
+            + if membership.is_learner(id) {
+                " (learner)"
+            } else {
+                ""
+            }
+    }));
+    members.sort();
+    log.record_state(
+        Kind::Members,
+        &format!("the members are {}", members.join(", ")),
+    );
+    let format = membership.format().0;
+    log.record_state(Kind::Format, &format!("cluster format {format} is active"));
+    true
+}
+
+/// Records the warnings and failures that appear or clear.
+pub(in crate::admin) struct FindingRecorder {
+    log: Arc<EventLog>,
+    /// The texts of the findings that have not cleared, by subject.
+    open: BTreeMap<String, String>,
+}
+
+impl FindingRecorder {
+    pub(in crate::admin) fn new(log: Arc<EventLog>) -> Self {
+        let mut open = BTreeMap::new();
+        for event in log.events() {
+            if event.kind == Kind::Finding {
+                open.insert(event.subject, event.text);
+            } else if event.kind == Kind::Cleared {
+                open.remove(&event.subject);
+            }
+        }
+        Self { log, open }
+    }
+
+    pub(in crate::admin) fn update(&mut self, findings: &[Finding]) {
+        let mut current = BTreeMap::new();
+        for finding in findings
+            .iter()
+            .filter(|it| it.severity >= Severity::Warning)
+        {
+            let Finding {
+                check,
+                severity,
+                message,
+                ..
+            } = finding;
+            // The message is no part of the subject, because its figures keep changing.
+            let member = finding.member.as_deref().unwrap_or_default();
+            let subject = format!("{check} {severity:?} {member}");
+            current
+                .entry(subject)
+                .or_insert_with(|| format!("{check}: {message}"));
+        }
+        for (subject, text) in self
+            .open
+            .iter()
+            .filter(|(it, _)| !current.contains_key(*it))
+        {
+            self.log.record(Kind::Cleared, subject, text);
+        }
+        for (subject, text) in current
+            .iter()
+            .filter(|(it, _)| !self.open.contains_key(*it))
+        {
+            self.log.record(Kind::Finding, subject, text);
+        }
+        self.open = current;
+    }
+}
