@@ -102,6 +102,7 @@ pub(super) async fn report(
         let mut report = activity.report(ago.min(KEPT), length.min(KEPT), reader);
         let (_, v2_ttls, _) = view.counts;
         report.summary.leases = v2_ttls as u64 + node.metrics().v3_leases();
+        report.summary.is_leader = view.status.leader == Some(node.id());
         report.limits = limits;
         json!(report)
     });

@@ -69,6 +69,7 @@ const ASSETS: Files = embed!["assets":
     "/views/details.js",
     "/views/dialog.js",
     "/views/editor.js",
+    "/views/events.js",
     "/views/feed.js",
     "/views/findings.js",
     "/views/header.js",

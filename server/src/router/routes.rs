@@ -79,6 +79,9 @@ impl App {
             match record {
                 _ if health::is_probe(head.uri.path()) => {}
                 Some(record) => {
+                    if status.is_server_error() {
+                        self.process.activity.add_failure();
+                    }
                     (self.slow).observe(&self.node, record, head, status, &times, length)
                 }
                 None => self.slow.look(head, status, &times),

@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::{replace, take};
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -42,6 +42,8 @@ pub(crate) struct Activity {
     /// The time of the last survey. Its lock keeps concurrent surveys from counting a stream twice.
     surveyed_at: Mutex<Option<Instant>>,
     frames: Mutex<Frames>,
+    /// The failures that are not in a frame yet.
+    failed: AtomicU64,
     pub(crate) leases: Arc<LeaseHolders>,
 }
 
@@ -63,6 +65,7 @@ pub(super) struct Frame {
     pub(super) start: Instant,
     pub(super) end: Instant,
     pub(super) total: Counts,
+    pub(super) failed: u64,
     pub(super) latencies: Latencies,
     /// Sorted by grouping, and then heaviest first.
     pub(super) entries: Vec<(Key, Counts)>,
@@ -102,6 +105,7 @@ impl Activity {
                 closed: VecDeque::new(),
                 open: Frame::at(Instant::now()),
             }),
+            failed: AtomicU64::new(0),
             leases: Arc::default(),
         }
     }
@@ -132,6 +136,11 @@ impl Activity {
     pub(crate) fn sender(&self, facts: &Facts) -> u64 {
         let client = facts.client.as_ref().map_or(0, |it| it.hash);
         self.hash(client, [facts.method.as_bytes()])
+    }
+
+    /// Counts a valid request that the member could not serve.
+    pub(crate) fn add_failure(&self) {
+        self.failed.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn add_refusal(&self, limit: &'static str) {
@@ -203,6 +212,7 @@ impl Activity {
             *surveyed_at = Some(Instant::now());
         }
         let mut drained = Frame::at(Instant::now());
+        drained.failed = self.failed.swap(0, Ordering::Relaxed);
         for Shard(table) in &self.shards {
             if let Some(table) = &mut *lock(table) {
                 drained.total.add(&take(&mut table.total));
@@ -271,6 +281,7 @@ impl Frame {
             start,
             end: start,
             total: Counts::default(),
+            failed: 0,
             latencies: Latencies::default(),
             entries: Vec::new(),
             vitals: Vitals::default(),
@@ -284,6 +295,7 @@ impl Frame {
     fn append(&mut self, later: &Self, has_entries: bool) {
         self.end = later.end;
         self.total.append(&later.total);
+        self.failed += later.failed;
         self.latencies.add(&later.latencies);
         if has_entries {
             self.entries.extend_from_slice(&later.entries);

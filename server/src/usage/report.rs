@@ -67,6 +67,10 @@ pub struct Summary {
     pub round_trips_ms: BTreeMap<String, f64>,
     /// The cluster's v3 leases and v2 TTLs, now.
     pub leases: u64,
+    /// The valid calls a second that it could not serve. `None` in 0.4.0 and earlier.
+    pub failed: Option<f64>,
+    /// Whether it is the leader now.
+    pub is_leader: bool,
 }
 
 /// The load of one client, prefix, method or request. Rates are per second, and watches and memory
@@ -200,6 +204,8 @@ impl Summary {
             round_trips_ms: (round_trips.map(|(peer, time)| (peer.clone(), millis(time))))
                 .collect(),
             leases: 0,
+            failed: Some(frame.failed as f64 / frame.seconds()),
+            is_leader: false,
         }
     }
 }

@@ -119,6 +119,16 @@ impl Drop for Reporter {
         if self.is_open {
             return;
         }
+        if matches!(
+            code,
+            Code::Unavailable
+                | Code::ResourceExhausted
+                | Code::DeadlineExceeded
+                | Code::Internal
+                | Code::DataLoss
+        ) {
+            call.api.app.process.activity.add_failure();
+        }
         if code != Code::Cancelled && !call.method().has(UNTIMED) {
             self.length = self.length.or((code != Code::Ok).then_some(0));
             self.time(json::http_status(code), took);

@@ -1,5 +1,7 @@
 // Leases, locks, users and history on a member without a quorum.
 
+import assert from 'node:assert/strict';
+
 import { enableAuth, signIn } from './accounts.mjs';
 import { becomes, scenario } from './fixture.mjs';
 
@@ -33,3 +35,23 @@ scenario('signs in and reads without a quorum', async ({ page, members, db, ui }
   await ui.open('history?key=/app/key');
   await ui.sees('stored', ui.region('Versions'));
 }, { size: 2 });
+
+scenario('keeps the line of a dead member, and lists its crash', async ({ page, members, ui }) => {
+  await ui.open('cluster');
+  await ui.sees('1 more member', ui.region('Can fail'));
+  const chart = ui.region('Request rate');
+  await chart.locator('.line.series-2').first().waitFor({ state: 'attached' });
+  await members[2].kill();
+  await ui.sees('0 more members', ui.region('Can fail'));
+  await ui.sees('unknown', chart);
+  assert.ok(await chart.locator('.line.series-2').count());
+  await ui.sees('are missing', ui.region('Events'));
+
+  await becomes(async () => {
+    await chart.locator('[data-values]').first().hover();
+    return page.locator('.plot > div').evaluateAll(columns =>
+      columns.some(it => /ago.*\/s/.test(getComputedStyle(it, '::after').content)));
+  }, true);
+  await members[2].start();
+  await ui.sees('after an unclean stop', ui.region('Events'));
+}, { size: 3 });

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use quorate::usage::{Row, RuleUse};
 
 use super::cluster::{Cluster, MemberLoad};
-use crate::output::{self, counted};
+use crate::output::{self, counted, printable};
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Table {
@@ -184,7 +184,32 @@ pub(super) fn summary(cluster: &Cluster, ago: u64) -> String {
     } else {
         format!("{ago} s ago")
     };
-    format!("{seconds:.0} s until {end}. {leases}. Refused: {refusals}.")
+    let health = leader_and_errors(cluster).unwrap_or_default();
+    format!("{seconds:.0} s until {end}. {leases}. Refused: {refusals}.{health}")
+}
+
+/// `None` if a member is too old to report them.
+fn leader_and_errors(cluster: &Cluster) -> Option<String> {
+    let (mut leader, mut failed, mut calls) = ("none", 0.0, 0.0);
+    for member in &cluster.members {
+        if let Some(summary) = &member.summary {
+            failed += summary.failed?;
+            calls += summary.total.calls;
+            if summary.is_leader {
+                leader = &member.name;
+            }
+        }
+    }
+    let share = if failed > 0.0 {
+        failed / f64::max(calls, failed)
+    } else {
+        0.0
+    };
+    Some(format!(
+        " Leader: {}. Errors: {:.1}%.",
+        printable(leader),
+        share * 100.0
+    ))
 }
 
 /// The method, the key and the client, as far as the row has them, with two spaces in between.

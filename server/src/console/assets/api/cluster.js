@@ -7,6 +7,10 @@ import { plainRequest } from './gateway.js';
 
 const TIMEOUT_MS = 5000;
 
+/** The traffic has a point for every few seconds of this window. */
+export const WINDOW_SECONDS = 600;
+export const POINT_SECONDS = 5;
+
 /** @param {string} path */
 const optionalJson = path => plainRequest(path, { signal: AbortSignal.timeout(TIMEOUT_MS) })
   .then(response => (response.ok ? response.json() : undefined)).catch(() => undefined);
@@ -17,17 +21,38 @@ async function readHealth() {
   return access.isRoot && await optionalJson(`${path}&details=true`) || optionalJson(path);
 }
 
+/** @returns {Promise<import('./types.js').Events | undefined>} */
+export const readEvents = () => optionalJson('admin/events');
+
 /** Emits `change` after each poll. */
 export class Monitor extends EventTarget {
   /** The last successful poll. @type {Snapshot | undefined} */
   snapshot;
   isReachable = true;
+  /** By member ID. @type {Map<string, {seconds: number, points: import('./types.js').Point[]}>} */
+  #lines = new Map();
 
   async poll() {
     const [health, traffic] = await Promise.all([readHealth(), optionalJson('admin/traffic')]);
     // Behind a load balancer, a member of an older release may respond without the list.
     this.isReachable = Boolean(health?.members);
+    if (traffic) this.#keepLines(traffic);
     if (this.isReachable) this.snapshot = { ...health, traffic };
     this.dispatchEvent(new Event('change'));
+  }
+
+  /**
+   * Adds the points that a member had reported before it died or restarted.
+   * @param {import('./types.js').Traffic} traffic
+   */
+  #keepLines({ members = [] }) {
+    const seconds = Date.now() / 1000;
+    for (const member of members) {
+      const last = this.#lines.get(member.id) ?? { seconds, points: [] };
+      const oldest = member.points.length ? member.points[0].ago + POINT_SECONDS : 0;
+      const aged = last.points.map(it => ({ ...it, ago: it.ago + seconds - last.seconds }));
+      member.points.unshift(...aged.filter(it => oldest < it.ago && it.ago <= WINDOW_SECONDS));
+    }
+    this.#lines = new Map(members.map(({ id, points }) => [id, { seconds, points }]));
   }
 }

@@ -97,6 +97,13 @@ export interface Health {
   leader: string | null;
   members: Member[];
   findings: Finding[];
+  notes?: { check: string; message: string }[];
+  tolerance?: { failures: number; voters: number; healthyVoters: number } | null;
+}
+
+export interface Events {
+  events: { timeMs: number; kind: string; members: string[]; text: string }[];
+  missing: { name: string; error: string }[];
 }
 
 export interface SpaceEntry {

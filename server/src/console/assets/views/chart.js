@@ -1,14 +1,14 @@
 // Charts of recent traffic, with a line for each member. The legends repeat the latest values.
 
+import { POINT_SECONDS, WINDOW_SECONDS } from '../api/cluster.js';
 import { h } from '../lib/dom.js';
-import { number } from '../lib/format.js';
+import { duration, number } from '../lib/format.js';
 
 /** @import { Point, Traffic } from '../api/types.js' */
 /** @typedef {(point: Point) => number | null} Measure */
 
 /** Points that are more seconds apart are not connected. */
 const GAP_SECONDS = 10;
-const WINDOW_SECONDS = 600;
 const COLORS = 5;
 
 /** @param {Traffic} traffic */
@@ -56,12 +56,13 @@ function segments(points, measure) {
  * @param {string} title @param {string} total @param {Traffic} traffic @param {string} unit
  * @param {Measure} measure
  */
-function chart(title, total, { points, members = [], missing }, unit, measure) {
+function chart(title, total, { members = [], missing }, unit, measure) {
   const peak = Math.max(1, ...members.flatMap(it => it.points.map(point => measure(point) ?? 0)));
   const magnitude = 10 ** Math.floor(Math.log10(peak));
   const top = magnitude * ([2, 4, 6, 8].find(step => step * magnitude > peak) ?? 10);
   // The window grows, so that the first samples are already readable.
-  const span = [60, 180].find(it => it >= (points.at(0)?.ago ?? 0)) ?? WINDOW_SECONDS;
+  const oldest = Math.max(0, ...members.map(it => it.points.at(0)?.ago ?? 0));
+  const span = [60, 180].find(it => it >= oldest) ?? WINDOW_SECONDS;
   const plot = svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' });
   plot.append(svg('path', { class: 'grid', d: 'M0 0H100M0 50H100M0 100H100' }));
   const legend = members.filter(it => it.name).map((member, index) => {
@@ -77,7 +78,26 @@ function chart(title, total, { points, members = [], missing }, unit, measure) {
     h('header', {}, h('h2', {}, title), h('span', 'muted', total)),
     h('div', { className: 'chart', ariaHidden: 'true' },
       h('div', 'y-axis', ...[top, top / 2, 0].map(value => h('span', {}, number(value)))),
-      plot,
+      h('div', 'plot', plot, ...hoverColumns(members, span, unit, measure)),
       h('div', 'x-axis', h('span', {}, `${span / 60} min ago`), h('span', {}, 'now'))),
     h('div', 'legends', ...legend));
+}
+
+/**
+ * A strip for each point in time. The style sheet shows its values, so they survive a redraw.
+ * @param {NonNullable<Traffic['members']>} members @param {number} span @param {string} unit
+ * @param {Measure} measure
+ */
+function hoverColumns(members, span, unit, measure) {
+  return Array.from({ length: span / POINT_SECONDS + 1 }, (_, index) => {
+    const ago = span - index * POINT_SECONDS;
+    const values = members.flatMap(({ name, points }) => {
+      const point = points.find(it => Math.abs(it.ago - ago) <= POINT_SECONDS / 2);
+      const value = point && measure(point);
+      return typeof value === 'number' ? `${name} ${number(value)}${unit}` : [];
+    });
+    const column = h('div', ago < span / 2 ? 'late' : '');
+    if (values.length) column.dataset.values = [`${duration(ago)} ago`, ...values].join('\n');
+    return column;
+  });
 }

@@ -3,7 +3,8 @@
 import { badge, emptyState, h, patch } from '../lib/dom.js';
 import { duration, number, plural, size } from '../lib/format.js';
 import { trafficCharts } from './chart.js';
-import { TONES, findingItem, memberState, problems, verdict } from './findings.js';
+import { eventsCard } from './events.js';
+import { TONES, findingItem, memberState, noteItem, problems, verdict } from './findings.js';
 import { table } from './panel.js';
 
 /** @import { Monitor, Snapshot } from '../api/cluster.js' */
@@ -27,6 +28,7 @@ export function clusterView(monitor, signal) {
     heading, h('div', 'scroll', table(COLUMNS, rows)));
   const findings = h('section', { className: 'card', ariaLabel: 'Findings' }, list);
   const opened = new Map();
+  const events = eventsCard(signal);
 
   function render() {
     const { snapshot } = monitor;
@@ -39,10 +41,11 @@ export function clusterView(monitor, signal) {
         h('h2', {}, title), h('p', {}, cause ?? `As collected by member ${serving}.`)),
       ...summary(snapshot));
     patch(rows, ...snapshot.members.map(member => memberRow(snapshot, member)));
-    patch(list, ...problems(snapshot).map(it => findingItem(it, opened)));
+    patch(list, ...problems(snapshot).map(it => findingItem(it, opened)),
+      ...(snapshot.notes ?? []).filter(it => it.check !== 'tolerance').map(noteItem));
     element.classList.toggle('outdated', !monitor.isReachable);
     patch(element, members, list.hasChildNodes() && findings,
-      snapshot.traffic && trafficCharts(snapshot.traffic));
+      snapshot.traffic && trafficCharts(snapshot.traffic), events);
   }
   monitor.addEventListener('change', render, { signal });
   render();
@@ -57,12 +60,14 @@ const tile = (name, value, detail) => h('section', { className: 'tile', ariaLabe
   h('h3', {}, name), h('strong', {}, value), h('span', {}, detail));
 
 /** @param {Snapshot} snapshot */
-function summary({ leader, members }) {
+function summary({ leader, members, tolerance }) {
   const [newest] = members.toSorted((a, b) => (b.applied ?? -1) - (a.applied ?? -1));
   const { term, keys, applied, liveBytes, quotaBytes } = newest;
   const leaderName = members.find(member => member.id === leader)?.name ?? 'None';
   return [
     tile('Leader', leaderName, `Term ${known(term)}`),
+    tolerance && tile('Can fail', plural(tolerance.failures, 'more member'),
+      `${tolerance.healthyVoters} of ${plural(tolerance.voters, 'voter')} in service`),
     tile('Keys', known(keys), `Log index ${known(applied)}`),
     tile('Live data', known(liveBytes, size), quotaBytes ? `of ${size(quotaBytes)}` : 'No quota'),
     backupTile(members),

@@ -84,3 +84,7 @@ export function findingItem({ check, severity, member, message, fix, runbook = '
   return h('li', {}, badge(capitalize(severity), TONES[severity]), details,
     h('a', { href: link('manual', runbook.replace('docs/', '')) }, 'Runbook'));
 }
+
+/** @param {{check: string, message: string}} note */
+export const noteItem = ({ check, message }) =>
+  h('li', {}, badge('Note'), h('span', {}, h('strong', {}, `${check}: `), message));

@@ -1,6 +1,9 @@
 //! States in which every request succeeds, but the next restart or some client would fail.
 
 use std::fs;
+use std::time::Duration;
+
+use tokio::time::sleep;
 
 use crate::support::assert_contains;
 use crate::support::authority::{Authority, expired};
@@ -8,7 +11,11 @@ use crate::support::cluster::Cluster;
 use crate::support::ctl::{Ctl, with_cluster};
 use crate::support::tls_files::TlsFiles;
 
+/// These findings take seconds to appear, and each run of quoratectl costs CPU time.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 async fn doctor(ctl: &Ctl, flags: &str) -> String {
+    sleep(POLL_INTERVAL).await;
     let line = format!("doctor --min-free-disk=0 {flags}");
     ctl.spawn(line.trim_end()).finish().await.stdout
 }
@@ -90,17 +97,15 @@ async fn a_stuck_watch_is_named_with_the_limit() {
     for _ in 0..10 {
         ctl.ok("put /busy 1").await;
     }
-    for (line, start) in [
-        ("watch /a --rev 2", "revision 2"),
-        ("watch /a --after-index 1", "v2 index 2"),
-    ] {
-        let text = format!("{start}, dropped by a compaction or --history-events=2");
-        let is_named = async || {
-            ctl.spawn(line).finish().await;
-            doctor(&ctl, "").await.contains(&text)
-        };
-        cluster.eventually(&text, is_named).await;
-    }
+    let are_named = async || {
+        ctl.spawn("watch /a --rev 2").finish().await;
+        cluster.get(0, "/v2/keys/a?wait=true&waitIndex=2").await;
+        let text = "2, dropped by a compaction or --history-events=2";
+        doctor(&ctl, "").await.matches(text).count() == 2
+    };
+    cluster
+        .eventually("a finding for each API", are_named)
+        .await;
     assert_contains(&doctor(&ctl, "").await, "WARN  clients: 127.0.0.1 (");
 }
 
@@ -154,7 +159,7 @@ async fn a_refused_certificate_is_reported_only_if_the_trusted_ca_has_issued_it(
 async fn a_crash_loop_is_a_finding_and_the_events_name_no_key() {
     let (mut cluster, ctl) = with_cluster(3, &[]).await;
     ctl.ok("put /private/key 1").await;
-    ctl.ok("limit set --prefix /private/ --keys 1").await;
+    ctl.ok("limit set /private/ --keys 1").await;
     for _ in 0..3 {
         cluster.kill(0);
         cluster.run_until_serving(0).await;
@@ -163,7 +168,7 @@ async fn a_crash_loop_is_a_finding_and_the_events_name_no_key() {
     ctl.warns("events", "the events of m0 are missing").await;
     cluster.run_until_serving(0).await;
     await_finding(&cluster, &ctl, "m0 has had 3 unclean stops").await;
-    let is_recorded = async || ctl.ok("events").await.contains("finding   limits: rule");
+    let is_recorded = async || has_event(&ctl, "finding   limits: rule").await;
     cluster.eventually("a finding", is_recorded).await;
     let events = ctl.ok("events").await;
     for (text, count) in [
@@ -176,6 +181,21 @@ async fn a_crash_loop_is_a_finding_and_the_events_name_no_key() {
     }
     assert_contains(&events, " leads term ");
     ctl.ok("del /private/key").await;
-    let is_cleared = async || ctl.ok("events").await.contains("cleared   limits: rule");
+    let is_cleared = async || has_event(&ctl, "cleared   limits: rule").await;
     cluster.eventually("its end", is_cleared).await;
+}
+
+#[tokio::test]
+async fn top_shows_the_leader_and_the_share_of_failed_calls() {
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
+    ctl.ok("limit set /a/ --keys 1").await;
+    ctl.ok("put /a/1 1").await;
+    assert_contains(&ctl.ok("top").await, "Leader: m0. Errors: 0.0%.");
+    ctl.rejects("put /a/2 1", "space exceeded").await;
+    assert!(!ctl.ok("top").await.contains("Errors: 0.0%"));
+}
+
+async fn has_event(ctl: &Ctl, text: &str) -> bool {
+    sleep(POLL_INTERVAL).await;
+    ctl.ok("events").await.contains(text)
 }
