@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::authority::LenientAuthority;
 use super::windows;
@@ -212,12 +212,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
             return Poll::Pending;
         }
         let wanted = state.stream.rewriter.skip + READ_BYTES;
-        let length = buffer.remaining().min(wanted);
-        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(length));
-        let polled = Pin::new(&mut state.stream).poll_read(context, &mut part);
-        let (length, rewriter) = (part.filled().len(), &state.stream.rewriter);
+        let filled = buffer.filled().len();
+        // Unlike a shorter buffer, this limit does not need the memory to be zeroed first.
+        let mut limited = AsyncReadExt::take(&mut state.stream, wanted as u64);
+        let polled = Pin::new(&mut limited).poll_read(context, buffer);
+        let (length, rewriter) = (buffer.filled().len() - filled, &state.stream.rewriter);
         let (after, buffered) = (rewriter.counts, rewriter.buffered_bytes());
-        buffer.advance(length);
         state.read += length.max((after.requests - before.requests) * REQUEST_BYTES_MIN);
         state.stop = polled.is_pending().then_some(Stop::NoInput);
         state.stream.stream.on_buffered(buffered);
@@ -312,7 +312,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt as _;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+    use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 
     use super::*;
 
