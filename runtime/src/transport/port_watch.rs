@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
+use tracing::info;
 
 use super::Arrival;
 use super::dial::resolve;
@@ -25,29 +26,33 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const STABLE_TIME: Duration = Duration::from_millis(100);
 
-/// A hint is repeated, because the peer's last messages may reach the driver later and cancel it.
-const HINTS: usize = 3;
-const HINT_INTERVAL: Duration = Duration::from_millis(20);
+/// A peer is silent if no datagram arrives for this long and a round trip. That is tried several
+/// times, because its last messages may still be on their way here or to the driver.
+const SILENCE: Duration = Duration::from_millis(15);
+const SILENCE_CHECKS: usize = 3;
 
 impl Link {
     pub(super) async fn watch_port(&self) -> Infallible {
         loop {
             if let Some(address) = self.listening_address().await {
                 wait_until_closed(address, self.network.limits.dial_timeout).await;
-                self.report_gone().await;
+                self.report_if_silent().await;
             } else {
                 sleep(PAUSE_MAX).await;
             }
         }
     }
 
-    async fn report_gone(&self) {
-        for _ in 0..HINTS {
-            if let Some(peer) = self.network.member(self) {
-                self.network.receiver.receive(Arrival::Gone { peer });
-            }
-            sleep(HINT_INTERVAL).await;
-        }
+    /// On a slow link, a large message delays the response to core's probe. Its datagrams show that
+    /// the peer runs, although core sees nothing of it yet.
+    async fn report_if_silent(&self) {
+        let Some(peer) = self.network.member(self) else {
+            return;
+        };
+        info!(peer = %self.peer.name, "a peer's TCP port has closed; its process may have ended");
+        let received = || self.connection.stats().udp_rx.datagrams;
+        let report = || self.network.receiver.receive(Arrival::Gone { peer });
+        on_silence(SILENCE + self.connection.rtt(), received, report).await;
     }
 
     /// A peer dials from another port than it listens on, which a firewall may not admit.
@@ -63,6 +68,16 @@ impl Link {
         }
         let is_other_host = |it: &SocketAddr| it.ip() != remote.ip().to_canonical();
         addresses.into_iter().min_by_key(is_other_host)
+    }
+}
+
+async fn on_silence(period: Duration, received: impl Fn() -> u64, mut report: impl FnMut()) {
+    for _ in 0..SILENCE_CHECKS {
+        let before = received();
+        sleep(period).await;
+        if received() == before {
+            report();
+        }
     }
 }
 
@@ -93,9 +108,21 @@ async fn wait_until_closed(address: SocketAddr, connect_timeout: Duration) {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use tokio::net::TcpSocket;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_peer_is_reported_only_once_its_datagrams_end() {
+        for (last, expected) in [(u64::MAX, 0), (1, SILENCE_CHECKS - 1)] {
+            let (count, mut reports) = (Cell::new(0), 0);
+            let received = || count.replace(count.get() + 1).min(last);
+            on_silence(Duration::ZERO, received, || reports += 1).await;
+            assert_eq!(reports, expected);
+        }
+    }
 
     #[tokio::test]
     async fn only_a_close_followed_by_a_refusal_is_evidence() -> io::Result<()> {
