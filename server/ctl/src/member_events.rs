@@ -2,11 +2,12 @@
 
 use std::io::{self, IsTerminal as _};
 
+use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
 use crate::client::{Client, Request};
-use crate::error::Result;
+use crate::error::{Error, Result, exit};
 use crate::options::Options;
 use crate::output::{self, errln, outln, printable};
 use crate::survey::COLLECTION_TIMEOUT;
@@ -37,11 +38,12 @@ struct Missing {
 
 pub(crate) async fn run(options: &Options) -> Result<()> {
     let request = Request::get("/admin/events").timeout(COLLECTION_TIMEOUT);
-    let all: Events = Client::connect(options)
-        .await?
-        .send(request)
-        .await?
-        .admin_json()?;
+    let response = Client::new(options).await?.send(request).await?;
+    if response.status == StatusCode::NOT_FOUND {
+        let message = "this command needs a quorate server that is newer than 0.4.0";
+        return Err(Error::new(message).with_exit(exit::REQUEST_FAILED));
+    }
+    let all: Events = response.json()?;
     if options.is_json() {
         output::json(&all);
     } else {

@@ -65,7 +65,8 @@ pub(crate) enum ObstacleKind {
     Start,
     Inodes,
     ClientUrl,
-    /// It would start, but not as the same member. A later release's kinds count as this too.
+    /// It would not rejoin, unless the operator has planned that.
+    /// A later release's kinds count as this too.
     #[serde(other)]
     Change,
 }

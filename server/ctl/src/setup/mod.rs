@@ -138,7 +138,7 @@ impl Cert {
             }
             Self::DropOldCa(_) => {
                 directory.drop_old_authorities()?;
-                format!("All folders trust only the new CAs.\n{COPY}")
+                format!("All folders trust only the CAs that now sign.\n{COPY}")
             }
         };
         report(&directory, &text, options)

@@ -1,8 +1,9 @@
 //! `snapshot save`: writes a backup of a running cluster or of a member's data directory.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -165,6 +166,8 @@ async fn read_directory(
     output: File,
 ) -> Result<(Summary, Option<Duration>)> {
     let scratch = TempDir::with_suffix_in(".part", scratch)?;
+    // It holds values, and stays behind if this process is killed.
+    fs::set_permissions(scratch.path(), Permissions::from_mode(0o700))?;
     let tables = scratch.path().to_owned();
     // If quorate has taken over an etcd directory, its own files are in a subdirectory.
     if !is_formatted(&data_dir) && is_formatted(&data_dir.join(CONVERTED)) {

@@ -17,9 +17,6 @@ use crate::telemetry::event_log::{Event, Kind};
 pub(super) use recording::FindingRecorder;
 pub(crate) use recording::record_cluster;
 
-/// Equal findings of several members within this time are one event.
-const SAME_FINDING_MS: u64 = 60_000;
-
 pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
     if head.method != Method::GET {
         return reply::not_allowed("GET");
@@ -62,14 +59,10 @@ fn merge<'a>(mut events: Vec<(&'a Event, &'a str)>) -> Vec<(&'a Event, Vec<&'a s
     for (event, member) in events {
         let key = (event.kind, &event.text);
         let earlier = latest.get(&key).map(|&at| &mut merged[at]);
-        let is_same = |first: &Event| match event.kind {
-            // A member that was down learns of these much later.
-            Kind::Election | Kind::Members | Kind::Format => true,
-            Kind::Finding | Kind::Cleared => event.time_ms - first.time_ms < SAME_FINDING_MS,
-            Kind::Start | Kind::Crash | Kind::Stop | Kind::Other => false,
-        };
+        // These are about the cluster, though a member that was down learns of them much later.
+        let is_shared = matches!(event.kind, Kind::Election | Kind::Members | Kind::Format);
         match earlier {
-            Some((first, members)) if is_same(first) && !members.contains(&member) => {
+            Some((_, members)) if is_shared && !members.contains(&member) => {
                 members.push(member);
                 members.sort_unstable();
             }

@@ -103,6 +103,11 @@ impl FindingRecorder {
                 message,
                 ..
             } = finding;
+            // Alone, a member cannot tell an outage from being cut off.
+            let message = match *check {
+                "leader" => "this member has no leader",
+                _ => message,
+            };
             // The message is no part of the subject, because its figures keep changing.
             let member = finding.member.as_deref().unwrap_or_default();
             let subject = format!("{check} {severity:?} {member}");

@@ -31,7 +31,7 @@ fn obstacle(name: &str, Obstacle { kind, detail }: &Obstacle) -> Finding {
         ObstacleKind::Change => (
             Severity::Warning,
             "may not rejoin after a restart",
-            "undo that edit of its configuration, unless you are about to move it",
+            "undo that change, unless you are about to move or upgrade it",
         ),
         ObstacleKind::Inodes => (
             Severity::Failure,
@@ -63,19 +63,26 @@ fn redial(survey: &Survey, target: &Member) -> Option<Finding> {
         target.label(),
         link.redial_error.as_ref()?
     );
+    let is_refused = link.redial_error_kind.as_deref() == Some(PeerErrorKind::Refused.as_str());
+    // Neither an older release nor the public status has settings, or tells about certificates.
+    let status = survey.running().find(|(it, _)| it.id == target.id);
+    let lacks_certificates =
+        status.is_some_and(|(_, it)| !it.settings.is_empty() && !it.has_peer_certificates);
     // A wrong certificate fails in both directions, whereas one working address is enough.
-    let (severity, fix) =
-        if link.redial_error_kind.as_deref() == Some(PeerErrorKind::Refused.as_str()) {
-            (
-                Severity::Failure,
-                "correct the peer certificates and CA files, and restart no member until then",
-            )
-        } else {
-            (
-                Severity::Warning,
-                "check its peer URL in `quoratectl member list`, DNS and the firewall",
-            )
-        };
+    let (severity, fix) = match (is_refused, lacks_certificates) {
+        (true, true) => (
+            Severity::Warning,
+            "its peer URL is https, so restart it with the peer TLS flags",
+        ),
+        (true, false) => (
+            Severity::Failure,
+            "give all members peer certificates from a CA that they all trust",
+        ),
+        (false, _) => (
+            Severity::Warning,
+            "check its peer URL in `quoratectl member list`, DNS and the firewall",
+        ),
+    };
     let fix = Remedy::CorrectSettings.with(fix, RUNBOOK);
     Some(Finding::problem(severity, "restart", cause, fix))
 }

@@ -1,8 +1,9 @@
 //! Checks the configuration, files, addresses and inodes that a restart would need. It all blocks.
 
+use std::env;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorate_runtime::tls::{PemFile, Verifier};
 use quorate_storage::layout::WAL;
@@ -19,12 +20,16 @@ pub(super) struct Restart {
     /// The configuration as it was parsed at the start. A swap or a program changes it afterwards.
     first: Option<Box<Options>>,
     running: Options,
+    /// The path by which the process was started, if that is known.
+    program: Option<PathBuf>,
 }
 
 impl Restart {
     pub(super) fn new(running: Options) -> Self {
         let sources = running.extended().sources.as_ref();
+        let program = env::args_os().next().map(PathBuf::from);
         Self {
+            program: program.filter(|it| it.is_file() && check_executable(it).is_ok()),
             first: sources.and_then(|it| it.parse().ok()),
             running,
         }
@@ -51,6 +56,11 @@ impl Restart {
             Some(Err(error)) => found.push(ObstacleKind::Start.with(error.to_string())),
             None => {}
         }
+        let error = self
+            .program
+            .as_deref()
+            .and_then(|it| check_executable(it).err());
+        found.extend(error.map(|it| ObstacleKind::Change.with(it)));
         found
     }
 }
@@ -85,7 +95,9 @@ fn check_start(running: &Options, next: &Options) -> Result<(), String> {
         LogOutput::File(path) => Some(path),
         LogOutput::Stderr | LogOutput::Stdout => None,
     });
-    logs.chain(&extended.audit_log_file)
+    // With rotation, a start creates a missing directory.
+    logs.filter(|it| extended.logs.rotation.is_none() || it.exists())
+        .chain(&extended.audit_log_file)
         .try_for_each(|it| check_writable(it))
 }
 
@@ -111,12 +123,13 @@ fn check_tls(tls: &ClientTls) -> Result<(), String> {
     Ok(())
 }
 
+fn check_executable(file: &Path) -> Result<(), String> {
+    access(file, Access::EXEC_OK).map_err(|error| format!("cannot run {}: {error}", file.display()))
+}
+
 fn check_writable(file: &Path) -> Result<(), String> {
-    // A start creates missing directories.
-    let target = match file.ancestors().find(|it| it.exists()) {
-        Some(existing) if existing == file => file.to_owned(),
-        directory => directory.unwrap_or(Path::new("")).join("."),
-    };
+    let directory = file.with_file_name(".");
+    let target = if file.exists() { file } else { &directory };
     access(target, Access::WRITE_OK).map_err(|error| format!("{}: {error}", file.display()))
 }
 

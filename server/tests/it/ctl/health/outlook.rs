@@ -78,8 +78,8 @@ async fn differing_settings_and_edits_of_the_configuration_file_are_reported() {
             "WARN  restart: m0 may not rejoin",
         ),
         (
-            "audit-log-file: /dev/null/audit",
-            "m0 could not start again: /dev/null/audit",
+            "audit-log-file: /missing/audit",
+            "m0 could not start again: /missing/audit",
         ),
         ("enable-ui: [", "private.yaml"),
     ] {
@@ -106,7 +106,7 @@ async fn a_stuck_watch_is_named_with_the_limit() {
     cluster
         .eventually("a finding for each API", are_named)
         .await;
-    assert_contains(&doctor(&ctl, "").await, "WARN  clients: 127.0.0.1 (");
+    assert_contains(&doctor(&ctl, "").await, "WARN  clients: 127.0.0.1 keeps");
 }
 
 #[tokio::test]
