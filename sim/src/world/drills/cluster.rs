@@ -134,6 +134,12 @@ impl Cluster {
         inbox.insert((arrival, self.inputs), input);
     }
 
+    /// Drops the messages that are on their way to a member.
+    pub(super) fn lose_messages_to(&mut self, member: usize) {
+        let inbox = &mut self.members[member].inbox;
+        inbox.retain(|_, input| !matches!(input, Input::Receive { .. }));
+    }
+
     /// Keeps a member from running for so long. Its inputs wait.
     pub(super) fn freeze(&mut self, member: usize, duration: Duration) {
         self.members[member].busy_until = self.now + duration;

@@ -56,6 +56,9 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
         leader,
     };
     drill.write_at(&followers, 0)?;
+    if case == Case::Crash && !draw.one_in(3) {
+        drill.append_only_to(*draw.pick(&followers))?;
+    }
     let hinted = match case {
         Case::Crash | Case::HealthySuspectedByAll => members - 1,
         Case::CrashSeenByFew | Case::FreezeSuspectedByFew => members / 2,
@@ -100,6 +103,22 @@ impl Drill {
             ensure(is_in_time, "V16", &[], || "writes do not resume".to_owned())?;
         }
         Ok(self.cluster.now.since(began))
+    }
+
+    /// Has the leader send an entry that reaches one follower, which then votes for no other.
+    fn append_only_to(&mut self, follower: usize) -> Verdict {
+        let last = |it: &Self| it.cluster.members[it.leader].replica.raft().last();
+        self.idle(self.round_trip * 2)?;
+        let (before, end) = (last(self), self.cluster.now + PAUSE_MAX);
+        self.cluster
+            .send(self.leader, call(RequestId(50), put("/key", 0)));
+        while last(self) == before && self.cluster.now < end {
+            self.step()?;
+        }
+        for other in (0..self.cluster.members.len()).filter(|&it| it != follower) {
+            self.cluster.lose_messages_to(other);
+        }
+        Ok(())
     }
 
     fn idle(&mut self, duration: Duration) -> Verdict {
