@@ -21,7 +21,7 @@ use super::roster::{Roster, removal};
 use super::tls::Proof;
 
 impl Network {
-    /// What to require of `peer` when dialing it.
+    /// The proof that `peer` must give when this member dials it.
     pub(super) fn proof_for(&self, peer: &Peer) -> Proof {
         let roster = self.roster();
         let entry = roster.state.entry(peer.handle);

@@ -19,7 +19,7 @@ pub(super) const ALPN: &[u8] = b"quorate/1";
 /// The name in generated certificates, also sent for hosts that are not valid TLS server names.
 const PLACEHOLDER_NAME: &str = "quorate";
 
-/// What a member with certificates requires of a peer, besides a signed hello.
+/// The credential that a member with certificates requires of a peer, besides a signed hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Proof {
     Certificate,

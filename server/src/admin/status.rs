@@ -139,7 +139,7 @@ pub struct MemberStatus {
     pub(crate) has_peer_certificates: bool,
     /// The values of the flags that members are expected to share.
     pub(crate) settings: BTreeMap<String, String>,
-    /// What its last rehearsal of a restart has found.
+    /// The results of its last rehearsal of a restart.
     pub(crate) obstacles: Vec<Obstacle>,
     pub(crate) stuck_clients: Vec<StuckClient>,
     /// The seconds since each start that followed an unclean stop.

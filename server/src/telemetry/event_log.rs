@@ -35,7 +35,7 @@ pub(crate) struct Event {
     /// The Unix time by this member's clock.
     pub(crate) time_ms: u64,
     pub(crate) kind: Kind,
-    /// What later events are compared with: a start's version, or the identity of a finding.
+    /// A start's version, or the identity of a finding. Later events are compared with it.
     pub(crate) subject: String,
     /// Anyone may read it, so it has no path, address, key name or value.
     pub(crate) text: String,

@@ -49,7 +49,7 @@ pub(super) const CLIENT: Role = Role {
     usages: &[ClientAuth],
 };
 
-/// What a certificate file says.
+/// The parsed fields of a certificate file.
 pub(super) struct Certificate {
     pub(super) name: String,
     pub(super) hosts: Vec<String>,

@@ -1,4 +1,4 @@
-//! Makes fresh handshakes with this member's advertised client URLs. It all blocks.
+//! Makes fresh handshakes with this member's advertised client URLs. Blocks.
 //!
 //! A member may be unable to reach its own URL, and does not know which CAs its clients trust. So a
 //! handshake is an obstacle only if it gets less far than an earlier one.

@@ -1,4 +1,4 @@
-//! Checks the configuration, files, addresses and inodes that a restart would need. It all blocks.
+//! Checks the configuration, files, addresses and inodes that a restart would need. Blocks.
 
 use std::env;
 use std::io::ErrorKind;

@@ -18,7 +18,7 @@ use table::SIGNALS;
 /// A share of fewer events is chance, such as one of an idle member's two calls during an election.
 pub(super) const SHARE_EVENTS_MIN: f64 = 20.0;
 
-/// What an operator's rule refuses is no fault of the member. The check `limits` judges it.
+/// A refusal by an operator's rule is no fault of the member. The check `limits` judges it.
 const BY_RULE: Matcher = one_of("limit", &["rate", "prefix-quota"]);
 pub(super) const REFUSED_BY_RULES: Selector = only("quorate_client_limited_total", &[BY_RULE]);
 
