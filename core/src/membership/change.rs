@@ -63,6 +63,13 @@ pub enum MembershipChange {
         /// The format.
         format: ClusterFormat,
     },
+    /// Makes a member a learner that is not promoted automatically. It keeps its ID and its data.
+    /// The transport drops a forwarded one for peers whose protocol version predates it.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Demote {
+        /// The member.
+        id: NodeId,
+    },
 }
 
 impl MembershipChange {
@@ -77,7 +84,7 @@ impl MembershipChange {
             Self::RaiseFormat { format } => {
                 (ClusterFormat::V4..=ClusterFormat::MAX).contains(format)
             }
-            Self::Promote { .. } | Self::Remove { .. } => true,
+            Self::Promote { .. } | Self::Demote { .. } | Self::Remove { .. } => true,
         }
     }
 }
@@ -97,6 +104,7 @@ impl Membership {
             } => next.add(*id, peer_urls, !learner)?,
             MembershipChange::Claim { id, identity } => next.claim(*id, identity)?,
             MembershipChange::Promote { id } => next.promote(*id)?,
+            MembershipChange::Demote { id } => next.demote(*id)?,
             MembershipChange::RaiseFormat { format } => next.format = self.format.max(*format),
             MembershipChange::UpdateUrls { id, peer_urls } => {
                 let member = next.member_mut(*id)?;
@@ -201,6 +209,22 @@ impl Membership {
         }
         configuration.outgoing = configuration.voters.clone();
         configuration.voters.insert(id);
+        Ok(())
+    }
+
+    fn demote(&mut self, id: NodeId) -> Result<(), MembershipError> {
+        self.member_mut(id)?.auto_promote = false;
+        let configuration = &mut self.configuration;
+        if configuration.voters.contains(&id) {
+            configuration.outgoing = configuration.voters.clone();
+            configuration.voters.remove(&id);
+        }
+        // The joint entry must already list it. Any leader may append the final one, and takes an
+        // outgoing voter that is listed nowhere else as removed.
+        configuration.learners.insert(id);
+        if configuration.voters.is_empty() {
+            return Err(MembershipError::LastVoter);
+        }
         Ok(())
     }
 

@@ -15,7 +15,8 @@ pub struct Configuration {
     pub voters: BTreeSet<NodeId>,
     /// The old voters of a joint configuration. Empty otherwise.
     pub outgoing: BTreeSet<NodeId>,
-    /// The members that receive the log but do not vote.
+    /// The members that receive the log but do not vote. During its demotion, a member is also in
+    /// `outgoing`, and still votes.
     pub learners: BTreeSet<NodeId>,
 }
 

@@ -192,7 +192,7 @@ impl Membership {
     /// Whether `id` is a member without a vote.
     #[must_use]
     pub fn is_learner(&self, id: NodeId) -> bool {
-        self.configuration.learners.contains(&id)
+        self.configuration.learners.contains(&id) && !self.configuration.is_voter(id)
     }
 
     /// Whether `id` is the only voter, so that no other member could repair its log.

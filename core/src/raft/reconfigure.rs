@@ -53,13 +53,13 @@ impl Raft {
         )
     }
 
-    /// Whether this leader has appended its own removal. It accepts no more writes, so that its
-    /// successor has the whole log when the removal commits.
+    /// Whether this leader has appended its own removal or demotion. It accepts no more writes, so
+    /// that its successor has the whole log when the change commits.
     pub(crate) fn is_leaving(&self) -> bool {
         self.is_leader() && !self.configurations.in_force().is_voter(self.id)
     }
 
-    /// Steps down once the leader's removal is committed, and has the best voter campaign at once.
+    /// Steps down once that change is committed, and has the best voter campaign at once.
     pub(super) fn maybe_leave(&mut self, now: Instant) {
         if !self.is_leaving() || self.configurations.changed() > self.committed {
             return;

@@ -154,6 +154,7 @@ fn log_changes(old: &Membership, new: &Membership) {
         let change = match old.members().get(&id) {
             None => "added",
             Some(_) if old.is_learner(id) && !new.is_learner(id) => "promoted to voter",
+            Some(_) if !old.is_learner(id) && new.is_learner(id) => "demoted to learner",
             Some(before) if before.identity != member.identity => "started",
             Some(before) if before.peer_urls != member.peer_urls => "updated",
             Some(_) => continue,

@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use quorate_core::codec::{self, HEADER_BYTES};
-use quorate_core::membership::{ClusterFormat, ClusterSecret, MembershipMessage};
+use quorate_core::membership::{ClusterFormat, ClusterSecret, MembershipChange, MembershipMessage};
 use quorate_core::protocol::{MessageBody, PeerMessage};
 use quorate_core::{Confirmation, DiskId, NodeId, hash_check};
 use serde::{Deserialize, Serialize};
@@ -229,10 +229,7 @@ impl Link {
     pub(super) fn send(&self, message: PeerMessage) {
         if let PeerMessage::Raft(message) = &message
             && let MessageBody::Membership(body) = &message.body
-            && ((matches!(body, MembershipMessage::Reminder(_))
-                && !self.supports(Feature::Reminders))
-                || (matches!(body, MembershipMessage::Priority { .. })
-                    && !self.supports(Feature::Priorities)))
+            && required_feature(body).is_some_and(|it| !self.supports(it))
         {
             return;
         }
@@ -647,6 +644,22 @@ impl Link {
         self.peer.counts.received_bytes.inc_by(length as u64);
         self.deliver(message, permit);
         Ok(())
+    }
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the rest need only a format"
+)]
+const fn required_feature(message: &MembershipMessage) -> Option<Feature> {
+    match message {
+        MembershipMessage::Reminder(_) => Some(Feature::Reminders),
+        MembershipMessage::Priority { .. } => Some(Feature::Priorities),
+        MembershipMessage::Request {
+            change: MembershipChange::Demote { .. },
+            ..
+        } => Some(Feature::Demotions),
+        _ => None,
     }
 }
 

@@ -232,6 +232,12 @@ impl Transport {
         self.link_with(node, Feature::Hashes).is_some()
     }
 
+    /// Whether a member is connected, and too old to decode a forwarded demotion.
+    pub(crate) fn lacks_demotions(&self, node: NodeId) -> bool {
+        let link = self.network.link_to(node);
+        link.is_some_and(|it| !it.supports(Feature::Demotions))
+    }
+
     /// Queues a message of the hash check, or drops it if the member is not connected or too old to
     /// support it.
     pub(crate) fn send_hashes(&self, to: NodeId, message: hash_check::Message) {

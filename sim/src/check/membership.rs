@@ -176,11 +176,13 @@ impl Checks {
     }
 }
 
-/// L3: an acknowledged `change` is part of the `committed` membership, or was superseded.
+/// L3: an acknowledged `change` is part of the `committed` membership, or was superseded. A member
+/// that `has_changed_role` since the request has been both a voter and a learner in that time.
 pub(crate) fn check_acknowledged(
     node_index: usize,
     change: &MembershipChange,
     committed: &Membership,
+    has_changed_role: impl Fn(NodeId) -> bool,
 ) -> Verdict {
     let members = committed.members();
     let (id, is_visible) = match change {
@@ -190,7 +192,11 @@ pub(crate) fn check_acknowledged(
         MembershipChange::Claim { id, identity } => {
             (id, committed.find_by_disk(identity.disk) == Some(*id))
         }
-        MembershipChange::Promote { id } => (id, committed.configuration().is_voter(*id)),
+        MembershipChange::Promote { id } => (
+            id,
+            committed.configuration().is_voter(*id) || has_changed_role(*id),
+        ),
+        MembershipChange::Demote { id } => (id, committed.is_learner(*id) || has_changed_role(*id)),
         MembershipChange::Remove { id } => (id, false),
         MembershipChange::RaiseFormat { format } => (&NodeId::ZERO, committed.format() >= *format),
         _ => unreachable!("the simulator never requests {change:?}"),

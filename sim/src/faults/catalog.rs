@@ -180,9 +180,9 @@ family! {
     M1 ADD_MEMBER gap: 3 disturbs: true shown: AtOnce
         "a member is added, promoted or given new URLs, or its ID is claimed again",
     M2 REMOVE_FOLLOWER gap: 10 disturbs: true shown: AtOnce
-        "a follower, a learner or a member that never started is removed",
+        "a follower, a learner or a member that never started is removed or demoted",
     M3 REMOVE_LEADER gap: 10 disturbs: true shown: AtOnce
-        "the leader is removed",
+        "the leader is removed or demoted",
     M4 REPLACE_MEMBER gap: 20 disturbs: true shown: AtOnce
         "a member is lost for good, removed and replaced",
     M5 CONCURRENT_CHANGES gap: 12 disturbs: true shown: AtOnce

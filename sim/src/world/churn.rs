@@ -25,7 +25,7 @@ impl Roster {
 impl Operator {
     pub(super) fn any_change(&mut self, roster: &mut Roster, draw: &mut Draw) -> MembershipChange {
         if draw.percent(60) && roster.may_shrink(draw) {
-            roster.removal(*draw.pick(&roster.voters()))
+            roster.removal_or_demotion(*draw.pick(&roster.voters()), draw)
         } else {
             self.non_removal(roster, draw)
         }
@@ -69,7 +69,7 @@ impl Operator {
             (1 | 5, ..) => MembershipChange::Promote {
                 id: *draw.pick(&[id, member]),
             },
-            (2, ..) if !roster.is_member(machine) => roster.removal(machine),
+            (2, ..) if !roster.is_member(machine) => roster.removal_or_demotion(machine, draw),
             (2 | 6, ..) => MembershipChange::UpdateUrls { id, peer_urls },
             // A peer URL that a member already has.
             (7, ..) => {

@@ -343,12 +343,12 @@ impl Simulation {
                     return Ok(());
                 }
                 match self.operator.pending.remove(&(node_index, request)) {
-                    Some((change, _)) => self.roster.on_change_response(
+                    Some(pending) => self.roster.on_change_response(
                         &mut self.ctx,
                         &mut self.nodes,
                         &mut self.checks,
                         node_index,
-                        &change,
+                        &pending,
                         &result.map(Reply::into_response),
                     ),
                     None => self.on_reply(node_index, request, result),

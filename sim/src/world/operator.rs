@@ -37,7 +37,7 @@ impl Topic {
 
 #[derive(Debug, Default)]
 pub(super) struct Operator {
-    /// Requests without a response and their deadlines, by the node that received them.
+    /// Requests without a response and when each was sent, by the node that received them.
     pub pending: BTreeMap<(usize, RequestId), (MembershipChange, Time)>,
     /// How many more configuration entries a leader may append before a partition or crash
     /// interrupts one (M6). `None` if no interruption is planned.
@@ -85,10 +85,9 @@ impl Simulation {
                 change: change.clone(),
             },
         );
-        let deadline = self.ctx.now + self.ctx.timeout_max() * 2;
         self.operator
             .pending
-            .insert((node_index, request), (change, deadline));
+            .insert((node_index, request), (change, self.ctx.now));
         self.request_poll(node_index)
     }
 
@@ -138,7 +137,8 @@ impl Simulation {
 
     pub(super) fn run_operator(&mut self) -> Verdict {
         let is_healing = !self.ctx.is_fault_phase();
-        for (&(node_index, request), &(_, deadline)) in &self.operator.pending.clone() {
+        for (&(node_index, request), &(_, sent_at)) in &self.operator.pending.clone() {
+            let deadline = sent_at + self.ctx.timeout_max() * 2;
             let is_pending = self.operator.pending.contains_key(&(node_index, request));
             if !is_healing && deadline < self.ctx.now && is_pending && self.is_unpaused(node_index)
             {
@@ -219,9 +219,9 @@ impl Simulation {
                     .nodes
                     .indexes_where(|it| it != leader && self.roster.is_member(it));
                 self.roster
-                    .removal(pick(&others, draw).unwrap_or(node_index))
+                    .removal_or_demotion(pick(&others, draw).unwrap_or(node_index), draw)
             }
-            Fault::REMOVE_LEADER => self.roster.removal(leader),
+            Fault::REMOVE_LEADER => self.roster.removal_or_demotion(leader, draw),
             Fault::REPLACE_MEMBER => {
                 if self.roster.can_progress_without(&self.nodes, &[node_index]) {
                     self.decommission(node_index);

@@ -43,6 +43,8 @@ pub(super) struct Machine {
     /// Whether it is kept from learning of its removal during the fault phase (fault M7).
     pub ignores_removal: bool,
     pub has_led: bool,
+    /// When its last promotion or demotion was first applied.
+    role_changed_at: Option<Time>,
     /// The applied index at the last membership change before which it was the only voter, or zero.
     sole_voter_until: Index,
 }
@@ -131,6 +133,19 @@ impl Roster {
         }
     }
 
+    /// Takes a member's vote away, by a demotion in two cases of five.
+    pub(super) fn removal_or_demotion(
+        &self,
+        node_index: usize,
+        draw: &mut Draw,
+    ) -> MembershipChange {
+        if draw.percent(40) {
+            let id = self.ids[node_index];
+            return MembershipChange::Demote { id };
+        }
+        self.removal(node_index)
+    }
+
     pub(super) fn claim(&self, node_index: usize, disk: DiskId) -> MembershipChange {
         MembershipChange::Claim {
             id: self.ids[node_index],
@@ -162,11 +177,20 @@ impl Roster {
         nodes: &mut Nodes,
         checks: &mut Checks,
         node_index: usize,
-        change: &MembershipChange,
+        (change, requested_at): &(MembershipChange, Time),
         result: &Result<Response, RequestError>,
     ) -> Verdict {
+        let has_changed_role = |id| {
+            let machine = nodes.index_of(id).map(|it| &self.machines[it]);
+            machine.is_some_and(|it| it.role_changed_at >= Some(*requested_at))
+        };
         match result {
-            Ok(_) => membership::check_acknowledged(node_index, change, &self.committed)?,
+            Ok(_) => membership::check_acknowledged(
+                node_index,
+                change,
+                &self.committed,
+                has_changed_role,
+            )?,
             Err(RequestError::Dropped) => {}
             Err(_) => checks.on_change_refused(node_index, change)?,
         }
@@ -205,6 +229,10 @@ impl Roster {
             if old != *new {
                 self.changed_at = ctx.now;
                 for (node, machine) in nodes.iter().zip(&mut self.machines) {
+                    let votes = |it: &Membership| it.configuration().is_voter(node.id);
+                    if votes(&old) != votes(new) {
+                        machine.role_changed_at = Some(ctx.now);
+                    }
                     if old.is_sole_voter(node.id) {
                         machine.sole_voter_until = applied.index;
                     }

@@ -69,7 +69,10 @@ impl Members {
     pub(super) fn finalized(&self) -> Self {
         let mut next = self.clone();
         for id in std::mem::take(&mut next.configuration.outgoing) {
-            if !next.configuration.voters.contains(&id) {
+            let Configuration {
+                voters, learners, ..
+            } = &next.configuration;
+            if !voters.contains(&id) && !learners.contains(&id) {
                 next.mark_removed(id);
             }
         }
@@ -90,6 +93,7 @@ impl Members {
             } => next.add(id, peer_urls, !learner, &mut errors),
             MembershipChange::Claim { id, .. }
             | MembershipChange::Promote { id }
+            | MembershipChange::Demote { id }
             | MembershipChange::Remove { id }
             | MembershipChange::UpdateUrls { id, .. }
                 if !self.members.contains_key(&id) =>
@@ -102,6 +106,7 @@ impl Members {
             }
             MembershipChange::Claim { id, ref identity } => next.claim(id, identity, &mut errors),
             MembershipChange::Promote { id } => next.promote(id, &mut errors),
+            MembershipChange::Demote { id } => next.demote(id, &mut errors),
             MembershipChange::Remove { id } => next.remove(id, &mut errors),
             MembershipChange::UpdateUrls { id, ref peer_urls } => {
                 next.set_urls(id, peer_urls, &mut errors)
@@ -193,6 +198,14 @@ impl Members {
         self.member(id).auto_promote = false;
         self.configuration.outgoing = self.configuration.voters.clone();
         self.configuration.voters.insert(id);
+    }
+
+    fn demote(&mut self, id: NodeId, errors: &mut Vec<MembershipError>) {
+        self.member(id).auto_promote = false;
+        if !self.configuration.learners.contains(&id) {
+            self.remove(id, errors);
+            self.configuration.learners.insert(id);
+        }
     }
 
     fn remove(&mut self, id: NodeId, errors: &mut Vec<MembershipError>) {
