@@ -98,6 +98,9 @@ pub struct ExtendedOptions {
     pub join: bool,
     /// `--force-new-cluster`: keep the data, but become the only member of a new cluster.
     pub force_new_cluster: bool,
+    /// `--replaces-cluster`: the ID of the cluster that this one is or was forced from. Its members
+    /// then stop when they reach this one.
+    pub replaces_cluster: Option<u64>,
     /// `--bump-revision`: how far forcing a new cluster raises the index and the revision. By
     /// default, they move beyond any that the old cluster can have issued.
     pub bump_revision: Option<u64>,

@@ -7,7 +7,8 @@ use thiserror::Error;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Fatal {
     /// A WAL write or sync failed. It must not be retried, because the state on disk is unknown.
-    /// Or files are corrupt or missing at a stop, and cannot be repaired.
+    /// Or files are corrupt or missing at a stop, and cannot be repaired. Or another cluster has
+    /// replaced this one, which [`Node::replaced_by`](crate::Node::replaced_by) tells apart.
     #[error("{0}")]
     Log(String),
     /// A thread panicked, which is a bug. The member stops rather than run without that thread.

@@ -20,6 +20,8 @@
 //! | Round | One iteration of it: passes a batch of mail to the replica, and handles the outputs |
 //! | Reader | The task that writes a watch's events to its client |
 //! | Charge | To count memory against a client's limit |
+//! | Predecessor | The cluster that `--force-new-cluster` has made this one from |
+//! | Notice | The part of a hello that tells the predecessor's members to stop |
 //! | Timeline | The offsets from cluster time to the leaders' wall clocks, one *span* each |
 //!
 //! Invariants:
@@ -33,7 +35,7 @@
 //! - The tables are opened only after their checksums are verified, and their rows are trusted
 //!   only if the state hash matches.
 //! - The replica starts only after the member is initialized. The only member of a cluster opens
-//!   no UDP socket until a second one is added.
+//!   no UDP socket until a second one is added, unless it has a predecessor.
 //! - A data directory is verified before anything in it changes. A [`StartError`] names the file
 //!   and the fix. A member never starts empty by accident.
 //!

@@ -7,7 +7,7 @@ use std::any::Any;
 use std::cell::Cell;
 use std::mem;
 use std::panic::{self, AssertUnwindSafe};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::{self, Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,7 @@ use quorate_core::snapshot::TransferLimits;
 use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_storage::disk::Disk;
 use quorate_storage::os::Os;
+use quorate_storage::replaced;
 use quorate_storage::workers::Policies;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -233,6 +234,7 @@ fn member_main(
         membership: ArcSwap::from_pointee(recovered.membership.clone()),
         member_changes,
         is_removed: false.into(),
+        successor: OnceLock::new(),
         space: SpaceState::new(extended.quota_bytes),
         v3: V3Shared::new(),
         times: SharedTimes::new(times::load(&data_dir)),
@@ -273,6 +275,8 @@ fn prepare(
     // A member that joins a cluster may format a new data directory.
     options.format |= extended.join && cluster::can_join(&options);
     let mut data_dir = DataDir::open(&options, disk)?;
+    // Also before a forced recovery, so that a second survivor cannot found a third cluster.
+    replaced::check(&data_dir)?;
     let (identity, state) = data_dir.identity()?;
     let misplaced = data_dir.place_log(extended.wal_dir.as_deref(), identity.disk, !state.born)?;
     let context = StartContext {
@@ -323,7 +327,7 @@ fn run(
     // After a graceful shutdown, the checkpoint thread gets these for the last repairs.
     let (send_log, stopped_log) = mpsc::channel();
     let (send_replica, stopped_replica) = mpsc::channel::<Replica>();
-    let threads = [
+    let mut threads = vec![
         spawn("log", shared, move || {
             workers::run_log(&mut log, &log_inbox)?;
             let _ = send_log.send(log);
@@ -405,6 +409,16 @@ fn run(
             workers.checkpoints.abandon();
             workers.history.abandon();
         }
+    }
+    if let Some(successor) = shared.successor.get().cloned() {
+        let layout = (*data_dir).clone();
+        // On a thread of its own, because the member must exit even if its disk hangs.
+        threads.push(spawn("replaced", shared, move || {
+            if let Err(error) = replaced::mark(&layout, &successor) {
+                error!(%error, "cannot record the replacement; do not start this member again");
+            }
+            Ok(())
+        }));
     }
     // A repair may take as long as a checkpoint.
     let is_repairing =

@@ -727,6 +727,7 @@ fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
     let mut extended = quorate_runtime::ExtendedOptions::default();
     extended.join = !options.cluster.may_format;
     extended.force_new_cluster = options.extended().force_new_cluster;
+    extended.replaces_cluster = options.extended().replaces_cluster;
     extended.bump_revision = options.extended().bump_revision;
     extended.cluster_format = Some(options.extended().cluster_format);
     extended.peer_tls = options.extended().peer_tls.clone();

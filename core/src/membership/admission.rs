@@ -40,6 +40,8 @@ pub struct Handshake {
     pub has_leader: bool,
     /// The recipient has certificates, but has not verified one of the sender.
     pub lacks_certificate: bool,
+    /// The ID of the cluster that the sender's has replaced, if it is to stop that one.
+    pub replaces: Option<u64>,
 }
 
 impl Handshake {
@@ -59,6 +61,7 @@ impl Handshake {
             own_formats: ClusterFormat::V1..=ClusterFormat::MAX,
             has_leader: false,
             lacks_certificate: false,
+            replaces: None,
         }
     }
 }
@@ -96,6 +99,9 @@ pub enum Rejection {
     Unknown,
     /// The sender has no verified certificate, and is not a member that may lack one.
     NoCertificate,
+    /// The sender is a member that has founded a cluster to replace this one. The recipient must
+    /// stop as if it had crashed, keep its data, and not start again.
+    Replaced,
 }
 
 /// The decision on a hello.
@@ -145,7 +151,11 @@ impl Roster {
             return Err(Rejection::Starting);
         }
         if self.is_other_cluster(hello.cluster) {
-            return Err(Rejection::OtherCluster);
+            return Err(if self.is_replaced_by(hello) {
+                Rejection::Replaced
+            } else {
+                Rejection::OtherCluster
+            });
         }
         if hello.token != self.token {
             return Err(Rejection::OtherToken);
@@ -163,6 +173,18 @@ impl Roster {
             return Err(Rejection::NoCommonFormat);
         }
         Ok(())
+    }
+
+    /// Only a current member's key counts. That adds no trust, because any member can already
+    /// report another's removal. The ID keeps a forgotten flag from stopping a later cluster.
+    fn is_replaced_by(&self, hello: &Handshake) -> bool {
+        let names_this_cluster = self
+            .cluster
+            .as_ref()
+            .is_some_and(|cluster| hello.replaces == Some(cluster.bootstrap.cluster_id()));
+        let is_sender = |id: PeerId| id == PeerId::new(id.node, &hello.sender);
+        let mut members = self.entries.iter().filter(|it| it.is_listed);
+        names_this_cluster && members.any(|it| it.id.is_some_and(is_sender))
     }
 
     fn identify(

@@ -51,6 +51,16 @@ pub struct Status {
     pub repairing: Option<Index>,
 }
 
+impl Status {
+    /// After the loss of a majority, the survivor for which this is highest has the most complete
+    /// log, as in an election (Raft §5.4.1). The applied index would not do, because a member that
+    /// restarts without a quorum applies nothing beyond its last checkpoint.
+    #[must_use]
+    pub const fn recovery_rank(&self) -> LogId {
+        self.last
+    }
+}
+
 /// A member's Raft role (Raft figure 4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {

@@ -8,9 +8,9 @@ mod peers;
 use std::cell::Cell;
 use std::sync::Arc;
 
-use quorate_core::{BootstrapState, MemberIdentity};
+use quorate_core::{BootstrapRecord, BootstrapState, MemberIdentity};
 use tokio::runtime::Handle;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::config::{ExtendedOptions, Options};
 use crate::error::StartError;
@@ -21,7 +21,7 @@ use crate::metrics::Metrics;
 use crate::storage::directory::DataDir;
 use crate::storage::force_new;
 use crate::storage::recovery::{RecoveredState, recover};
-use crate::transport::{Arrival, Receiver, StartingPort};
+use crate::transport::{Arrival, Predecessor, Receiver, StartingPort};
 use crate::util::clock::Clock;
 pub(crate) use join::can_join;
 pub(crate) use peers::Peers;
@@ -66,11 +66,15 @@ pub(crate) fn initialize_and_recover(
         let me = context
             .configured_self()
             .unwrap_or_else(|_| enrollment.me.clone());
-        force_new::force_new_cluster(data_dir, enrollment, me, options, extended.bump_revision)?;
+        force_new::force_new_cluster(data_dir, enrollment, me, options, extended)?;
     }
     force_new::record_flag(data_dir, extended.force_new_cluster)?;
     let enrollment = data_dir.enrollment(&context.identity)?;
     let mut peers = peers.unwrap_or_else(|| Peers::new(context, enrollment.me.clone()));
+    peers.set_predecessor(predecessor(
+        &enrollment.bootstrap,
+        extended.replaces_cluster,
+    ));
     let recovered = recover(data_dir, enrollment, options)?;
     let format = recovered.membership.format();
     if format > peers.format_max() {
@@ -79,6 +83,18 @@ pub(crate) fn initialize_and_recover(
     }
     peers.listen_if_needed(&recovered.membership)?;
     Ok(Some((recovered, peers)))
+}
+
+fn predecessor(bootstrap: &BootstrapRecord, replaces: Option<u64>) -> Option<Predecessor> {
+    let origin = force_new::origin(&bootstrap.token).map(|(cluster_id, _)| cluster_id);
+    match replaces {
+        Some(id) if origin == Some(id) => {
+            info!("members of cluster {id:x} stop when they reach the founder of this one");
+        }
+        Some(id) => warn!("ignoring --replaces-cluster: this cluster was not forced from {id:x}"),
+        None => {}
+    }
+    Some(Predecessor::new(origin?, replaces))
 }
 
 impl StartContext<'_> {

@@ -10,7 +10,7 @@ use quorate_core::{
 };
 use quorate_util::LogThrottle;
 use tokio::runtime::Handle;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use super::{StartContext, bootstrap};
 use crate::error::StartError;
@@ -18,7 +18,7 @@ use crate::identity::Identity;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::PeerMetrics;
-use crate::transport::{self, Arrival, StartingPort, Transport, TransportOptions};
+use crate::transport::{self, Arrival, Predecessor, StartingPort, Transport, TransportOptions};
 
 const LISTEN_RETRY: Duration = Duration::from_secs(1);
 
@@ -79,6 +79,16 @@ impl Peers {
         self.options.format_max = format;
     }
 
+    /// Has no effect on a running transport, as after a join.
+    pub(super) fn set_predecessor(&mut self, predecessor: Option<Predecessor>) {
+        self.options.predecessor = predecessor;
+    }
+
+    pub(crate) fn is_predecessor_dialing(&self) -> bool {
+        let predecessor = self.options.predecessor.as_ref();
+        predecessor.is_some_and(Predecessor::is_dialing)
+    }
+
     /// Starts the transport. `initial` are the other initial members during a bootstrap.
     pub(super) fn listen(
         &mut self,
@@ -105,11 +115,20 @@ impl Peers {
         Ok(self.transport.insert(transport))
     }
 
-    /// Starts the transport if there are other members, or former ones to tell of their removal.
+    /// Starts the transport if there are other members, former ones to tell of their removal, or
+    /// those of a predecessor.
     pub(crate) fn listen_if_needed(&mut self, membership: &Membership) -> Result<(), StartError> {
         let has_others = membership.members().len() > 1 || !membership.removed().is_empty();
-        if self.transport.is_none() && has_others {
+        let predecessor = self.options.predecessor.as_ref();
+        let has_notice = predecessor.and_then(Predecessor::notice).is_some();
+        if self.transport.is_none() && (has_others || has_notice) {
             self.listen(BTreeMap::new())?;
+        } else if predecessor.is_some()
+            && self.starting_port.is_some()
+            // The port then serves only a health check, which must not prevent a recovery.
+            && let Err(error) = self.listen(BTreeMap::new())
+        {
+            warn!(%error, "cannot notice whether the old cluster still runs");
         }
         self.starting_port = None;
         Ok(())

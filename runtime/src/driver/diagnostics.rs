@@ -89,6 +89,8 @@ impl Driver {
                 oldest_operation: oldest_operation(),
             },
             recent_elections: self.elections.recent(replica, now),
+            leader_silence: replica.raft().age(now),
+            is_predecessor_dialing: self.peers.is_predecessor_dialing(),
             leader_priority: replica.policy().leader_priority,
             is_quorum_full: replica.is_quorum_full(),
             is_snapshot_unreadable: replica.raft().is_snapshot_unreadable(now),

@@ -31,6 +31,7 @@ use tokio::sync::{oneshot, watch};
 use tracing::{error, info, warn};
 
 use crate::cluster::Peers;
+use crate::compat;
 use crate::config::Options;
 use crate::error::Fatal;
 use crate::mailbox::watcher::{Notice, WatchEnd};
@@ -163,6 +164,10 @@ impl Driver {
         let now = self.clock.now();
         for mail in batch.drain(..) {
             self.handle_mail(now, mail)?;
+        }
+        // No output leaves after the notice. To Raft, this is a crash.
+        if let Some(successor) = self.shared.successor.get() {
+            return Err(compat::replaced(successor));
         }
         self.send_reports(now);
         if self.replica.deadline().is_some_and(|at| at <= now) {
@@ -407,6 +412,9 @@ impl Driver {
             }
             Arrival::Gone { peer } => self.replica.handle_input(now, Input::PeerGone { peer }),
             Arrival::Removed => self.replica.handle_input(now, Input::Removed),
+            Arrival::Replaced(successor) => {
+                self.shared.successor.get_or_init(|| successor);
+            }
             Arrival::Join { joiner, reply } => self.on_join(now, joiner, reply),
             // A late reply to a join request: this member has already joined through another one.
             Arrival::JoinReply { .. } => {}

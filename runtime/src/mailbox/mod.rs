@@ -12,8 +12,8 @@ pub(crate) mod v3;
 pub(crate) mod watcher;
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::hash_check::Alarm;
@@ -22,6 +22,7 @@ use quorate_core::replica::Impairment;
 use quorate_core::replica::{self, Input, ReplyBody};
 use quorate_core::store::{Auth, Body, Command, Filter, Header, Listing, Query, Response};
 use quorate_core::{BootstrapRecord, Duration, Failover, NodeId, RequestError, V2Index, WatchId};
+use quorate_storage::replaced::Successor;
 use quorate_storage::snapshot::SnapshotSource;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -51,6 +52,8 @@ pub(crate) struct Shared {
     pub(crate) membership: ArcSwap<Membership>,
     pub(crate) member_changes: watch::Receiver<()>,
     pub(crate) is_removed: AtomicBool,
+    /// Set once another cluster has replaced this one, which stops the member.
+    pub(crate) successor: OnceLock<Successor>,
     pub(crate) space: space::SpaceState,
     pub(crate) v3: v3::V3Shared,
     pub(crate) times: times::SharedTimes,

@@ -24,6 +24,10 @@ pub struct Diagnostics {
     pub disk: DiskStatus,
     /// The elections of the last ten minutes, including transfers of leadership.
     pub recent_elections: usize,
+    /// The time since it last heard from a leader. `None` if it has not since its start.
+    pub leader_silence: Option<Duration>,
+    /// Whether a member of the cluster that this one was forced from has just dialed it.
+    pub is_predecessor_dialing: bool,
     /// This member's `--leader-priority`.
     pub leader_priority: u16,
     /// Whether writes are refused because too many voters have full disks.

@@ -30,7 +30,7 @@ use super::directory::{DataDir, FORCE_NEW, TICKET};
 use super::enrollment::Enrollment;
 use super::local_state::last_write;
 use super::recovery::{RecoveredState, recover};
-use crate::config::Options;
+use crate::config::{ExtendedOptions, Options};
 use crate::error::StartError;
 use crate::identity::seed;
 
@@ -60,15 +60,13 @@ pub(crate) fn force_restored(data_dir: &DataDir, me: MemberIdentity) -> Result<(
     Ok(())
 }
 
-/// Makes `me` the only member of a new cluster with this directory's data. `bump` is how far to
-/// move the index and the revision; without it, that is estimated from the time since the last
-/// write.
+/// Makes `me` the only member of a new cluster with this directory's data.
 pub(crate) fn force_new_cluster(
     data_dir: &DataDir,
     enrollment: Enrollment,
     me: MemberIdentity,
     options: &Options,
-    bump: Option<u64>,
+    extended: &ExtendedOptions,
 ) -> Result<(), StartError> {
     let is_pending = is_pending(data_dir)?;
     if !is_pending && data_dir.has(FORCED)? {
@@ -79,6 +77,7 @@ pub(crate) fn force_new_cluster(
         );
         return Ok(());
     }
+    let bump = extended.bump_revision;
     let last_write = last_write(data_dir.path());
     let mut state = recover(data_dir, enrollment.clone(), options)?;
     let opening = &state.opening;
@@ -86,6 +85,10 @@ pub(crate) fn force_new_cluster(
         // A fresh attempt. A pending one skips this block, and finishes with the stored record.
         let is_empty = opening.store.applied() == LogId::ZERO && opening.entries.is_empty();
         let is_only_member = state.membership.members().keys().eq([&opening.node]);
+        if let Some(named) = extended.replaces_cluster {
+            check_replaced_id(&opening.birth, named, is_only_member)
+                .map_err(|it| StartError::io("force a new cluster from", data_dir.path(), it))?;
+        }
         if is_only_member {
             info!("--force-new-cluster: this is already the only member, so it keeps its IDs");
             if !is_empty {
@@ -133,6 +136,19 @@ pub(crate) fn force_new_cluster(
     Ok(())
 }
 
+/// With a wrong ID, the operator would rely on a notice that stops no member.
+fn check_replaced_id(record: &BootstrapRecord, named: u64, is_only_member: bool) -> io::Result<()> {
+    let own = record.cluster_id();
+    // A lone member founds no further cluster, so its earlier notice stays valid.
+    let is_repeated = is_only_member && origin(&record.token).is_some_and(|(id, _)| id == named);
+    if named == own || is_repeated {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "it belongs to cluster {own:x}, but --replaces-cluster names {named:x}; nothing was changed"
+    )))
+}
+
 /// The bootstrap record of a new cluster with a random token. The token ends with `origin`, which
 /// names the old cluster and its last v2 index for [`forced_from`].
 fn new_record(me: MemberIdentity, origin: &str) -> BootstrapRecord {
@@ -145,11 +161,16 @@ fn new_record(me: MemberIdentity, origin: &str) -> BootstrapRecord {
 #[doc(hidden)]
 #[must_use]
 pub fn forced_from(data_dir: &Path) -> Option<(String, u64)> {
-    let token = bootstrap_token(data_dir)?;
+    let (cluster_id, index) = origin(&bootstrap_token(data_dir)?)?;
+    Some((format!("{cluster_id:x}"), index))
+}
+
+/// The same two numbers, from the cluster's token.
+pub(crate) fn origin(token: &str) -> Option<(u64, u64)> {
     let ["forced", _, cluster, index] = token.split('-').collect::<Vec<_>>()[..] else {
         return None;
     };
-    Some((cluster.to_owned(), index.parse().ok()?))
+    Some((u64::from_str_radix(cluster, 16).ok()?, index.parse().ok()?))
 }
 
 /// Leaves a gap in the log for continuous backups: appends an empty entry, checkpoints it, and
@@ -190,7 +211,8 @@ pub fn skip_log_entries(store: &mut Store) -> Vec<Entry> {
 }
 
 /// Applies the whole log, and moves the index and the revision past any writes that this member may
-/// have missed. Repeating this after a crash only moves them further.
+/// have missed. Repeating this after a crash only moves them further. `bump` is how far to move
+/// them; without it, that is estimated from the time since the last write.
 fn advance(state: &mut RecoveredState, last_write: SystemTime, bump: Option<u64>) {
     let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let store = &mut state.opening.store;

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use quorate_core::membership::{
     ClusterFormat, ClusterSecret, Handshake, PeerId, Rejection, RosterEntry,
 };
+use quorate_storage::replaced::Successor;
 use ring::hmac;
 
 use super::Arrival;
@@ -74,6 +75,12 @@ impl Network {
             Err(rejection) => Err(self.rejection_failure(rejection, hello, dialed, &roster)),
         };
         drop(roster);
+        if let (Err(Rejection::Replaced), Some(lineage)) = (admission.peer, hello.lineage) {
+            self.receiver.receive(Arrival::Replaced(Successor {
+                cluster_id: lineage.cluster_id,
+                founder: hello.founder.name.clone(),
+            }));
+        }
         // While a new cluster forms, the event loop collects the initial members' identities.
         if admission.concerns_bootstrap {
             let initial_member = handshake.sender;
@@ -90,6 +97,7 @@ impl Network {
         let addressee = hello.extension.as_ref().and_then(|extension| extension.to);
         let mut handshake = Handshake::new(hello.founder.clone(), hello.token.clone());
         handshake.cluster = hello.cluster;
+        handshake.replaces = hello.lineage.and_then(|it| it.replaces);
         handshake.node = hello.node();
         handshake.formats = formats(hello.formats);
         handshake.is_joining = hello.is_joining();
@@ -114,7 +122,9 @@ impl Network {
             Rejection::NotYetKnown => {
                 return Failure::Lost(format!("{name} is not yet known as a member"));
             }
-            Rejection::OtherCluster => return self.cluster_mismatch(hello.cluster),
+            Rejection::OtherCluster | Rejection::Replaced => {
+                return self.cluster_mismatch(hello.cluster);
+            }
             // Members that convert etcd's data first exchange their status in hellos, to choose the
             // newest copy. Such a hello has another token, which is no configuration error.
             Rejection::OtherToken if rendezvous::status_in(hello).is_some() => {

@@ -232,8 +232,15 @@ async fn accept(
         .check_hello(&hello, challenge, None, Proof::Certificate)
         .and_then(register);
     if let Err(failure) = &result {
-        if matches!(failure, Failure::Refused(refusal) if refusal.reason == Reason::Removed) {
+        let is_for = |reason| matches!(failure, Failure::Refused(it) if it.reason == reason);
+        if is_for(Reason::Removed) {
             let _ = timeout(HELLO_DELIVERY_TIMEOUT, connection.closed()).await;
+        } else if is_for(Reason::Cluster)
+            && let Some(predecessor) = &network.predecessor
+            && predecessor.on_hello(&hello, &network.me.name)
+        {
+            // Only the signed hello can stop the peer, and it may have to cross a poor link.
+            let _ = timeout(network.limits.hello_timeout, connection.closed()).await;
         }
         close(&connection, failure);
     }

@@ -1,7 +1,7 @@
 //! The handshake in which each side of a connection proves its identity with a signed hello.
 //!
 //! ```text
-//! stream kind: u8 | length of the hello: u32 | hello, extension: postcard | signature: 64 bytes
+//! stream kind: u8 | length: u32 | hello, extension, lineage: postcard | signature: 64 bytes
 //! ```
 //!
 //! The signature covers the hello, its sender's role and the TLS exporter, which is unique to the
@@ -61,6 +61,17 @@ pub(super) struct Hello {
     /// Encoded after the other fields. Members that know only format 1 neither send nor read it.
     #[serde(skip)]
     pub(super) extension: Option<Extension>,
+    /// Encoded after the extension, by initialized members from protocol version 7 on.
+    #[serde(skip)]
+    pub(super) lineage: Option<Lineage>,
+}
+
+/// The fields by which a forced cluster and the one that it came from recognize each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lineage {
+    pub(super) cluster_id: u64,
+    /// The ID of the cluster whose members are to stop.
+    pub(super) replaces: Option<u64>,
 }
 
 /// The fields that were added to the hello to support membership changes. Their presence also shows
@@ -86,9 +97,10 @@ impl Hello {
     }
 
     fn encode(&self) -> postcard::Result<Vec<u8>> {
-        match &self.extension {
-            Some(extension) => postcard::to_allocvec(&(self, extension)),
-            None => postcard::to_allocvec(self),
+        match (&self.extension, &self.lineage) {
+            (Some(extension), Some(lineage)) => postcard::to_allocvec(&(self, extension, lineage)),
+            (Some(extension), None) => postcard::to_allocvec(&(self, extension)),
+            (None, _) => postcard::to_allocvec(self),
         }
     }
 }
@@ -229,8 +241,13 @@ fn parse(bytes: &[u8]) -> Result<Hello, Failure> {
     let malformed = |_| Failure::malformed("cannot decode the hello");
     let (mut hello, rest) = postcard::take_from_bytes::<Hello>(bytes).map_err(malformed)?;
     hello.formats.check("cluster format", Versions::FORMATS)?;
+    if rest.is_empty() {
+        return Ok(hello);
+    }
+    let (extension, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
+    hello.extension = Some(extension);
     if !rest.is_empty() {
-        hello.extension = Some(postcard::from_bytes(rest).map_err(malformed)?);
+        hello.lineage = Some(postcard::from_bytes(rest).map_err(malformed)?);
     }
     Ok(hello)
 }
@@ -256,6 +273,7 @@ mod tests {
             },
             to: Some("b".to_owned()),
             extension: None,
+            lineage: None,
         }
     }
 
@@ -291,6 +309,24 @@ mod tests {
         let bytes = extended.encode().expect("the value encodes");
         assert_eq!(parse(&bytes), Ok(extended));
         assert_eq!(postcard::from_bytes(&bytes), Ok(hello()));
+    }
+
+    #[test]
+    fn the_lineage_is_invisible_to_earlier_decoders() {
+        let extended = Hello {
+            extension: Some(Extension::default()),
+            lineage: Some(Lineage {
+                cluster_id: 2,
+                replaces: Some(1),
+            }),
+            ..hello()
+        };
+        let bytes = extended.encode().expect("the value encodes");
+        assert_eq!(parse(&bytes), Ok(extended));
+        assert_eq!(
+            postcard::from_bytes(&bytes),
+            Ok((hello(), Extension::default()))
+        );
     }
 
     #[test]

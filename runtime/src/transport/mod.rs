@@ -24,6 +24,7 @@ mod network;
 mod options;
 mod peer;
 mod port_watch;
+mod predecessor;
 mod query;
 mod queue;
 mod refusal;
@@ -47,6 +48,7 @@ use quinn::{Endpoint, RecvStream, SendStream};
 use quorate_core::membership::{ClusterFormat, PeerDirectory};
 use quorate_core::protocol::PeerMessage;
 use quorate_core::{BootstrapRecord, Confirmation, DiskId, MemberIdentity, NodeId, hash_check};
+use quorate_storage::replaced::Successor;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
@@ -65,6 +67,7 @@ pub(crate) use join::JoinReply;
 use network::Network;
 pub(crate) use options::TransportOptions;
 pub use options::{PeerTls, PeerTlsOptions};
+pub(crate) use predecessor::Predecessor;
 pub(crate) use query::QUERY_TIMEOUT;
 pub use query::{MemberQuery, MemberQueryError};
 use refusal::CODE_SHUTDOWN;
@@ -133,6 +136,7 @@ pub(crate) enum Arrival {
         peer: NodeId,
     },
     Removed,
+    Replaced(Successor),
     Join {
         joiner: MemberIdentity,
         reply: oneshot::Sender<JoinReply>,

@@ -15,11 +15,12 @@ use tracing::{debug, info};
 
 use super::admission::voucher;
 use super::diagnosis::PeerError;
-use super::hello::{Extension, Hello, Versions};
+use super::hello::{Extension, Hello, Lineage, Versions};
 use super::isolation::Isolation;
 use super::link::{Control, Link};
 use super::options::{Limits, TransportOptions};
 use super::peer::{Peer, Slots};
+use super::predecessor::Predecessor;
 use super::refusal::{CODE_DUPLICATE, Failure, Reason, RefusalLog};
 use super::roster::Roster;
 use super::tls::Credentials;
@@ -46,6 +47,7 @@ pub(super) struct Network {
     pub(super) cluster: OnceLock<Cluster>,
     /// This member takes no part in a bootstrap, so it admits no peer until `cluster` is set.
     pub(super) awaits_cluster: bool,
+    pub(super) predecessor: Option<Predecessor>,
     pub(super) has_leader: AtomicBool,
     /// The active cluster format, which is the lowest that peers may use.
     pub(super) format: AtomicU8,
@@ -96,6 +98,7 @@ impl Network {
             run: identity::seed(),
             cluster: OnceLock::new(),
             awaits_cluster: options.peers.is_empty(),
+            predecessor: options.predecessor,
             has_leader: AtomicBool::new(false),
             format: AtomicU8::new(ClusterFormat::V1.0),
             format_max: options.format_max,
@@ -152,6 +155,10 @@ impl Network {
                 // Proves to a peer that missed our addition that we know the cluster secret.
                 voucher: secret.zip(id).map(|(secret, id)| voucher(secret, &id)),
                 is_joining: self.awaits_cluster && cluster.is_none(),
+            }),
+            lineage: cluster.map(|cluster| Lineage {
+                cluster_id: cluster.bootstrap.cluster_id(),
+                replaces: self.predecessor.as_ref().and_then(Predecessor::notice),
             }),
         }
     }

@@ -9,6 +9,8 @@ use quorate_core::MemberIdentity;
 use quorate_core::membership::ClusterFormat;
 use rustls::pki_types::ServerName;
 
+use super::predecessor::Predecessor;
+
 /// How TLS decides which hosts may connect as peers. In either mode, a member is also authenticated
 /// by its identity key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +60,8 @@ pub(crate) struct TransportOptions {
     /// The other initial members and their peer URLs. Empty unless this member is bootstrapping.
     pub(crate) peers: BTreeMap<String, Vec<String>>,
     pub(crate) format_max: ClusterFormat,
+    /// `None` unless this cluster was forced from a survivor.
+    pub(crate) predecessor: Option<Predecessor>,
     pub(crate) limits: Limits,
 }
 
@@ -76,6 +80,7 @@ impl TransportOptions {
             me,
             peers: BTreeMap::new(),
             format_max: ClusterFormat::MAX,
+            predecessor: None,
             limits: Limits::default(),
         }
     }

@@ -247,6 +247,7 @@ impl Shared {
             },
             to: None,
             extension: None,
+            lineage: None,
         }
     }
 

@@ -9,6 +9,7 @@
 //! ticket         the ID and first membership of a member that joined later
 //! force-new-cluster  present while `--force-new-cluster` changes the directory
 //! forced         present if the last start had `--force-new-cluster`
+//! replaced       present once another cluster has replaced this one; prevents a start
 //! CURRENT        the current generation of tables
 //! purged         the log index of the last purge that this member has finished
 //! tables.<gen>/  the table store: the last checkpoint
@@ -58,6 +59,8 @@ pub const HISTORY: &str = "history";
 pub const INCOMING: &str = "incoming";
 /// Says that the last start had `--force-new-cluster`. An operator may delete it.
 pub const FORCED: &str = "forced";
+/// Names the cluster that has replaced this one. An operator may delete it.
+pub const REPLACED: &str = "replaced";
 const CURRENT: &str = "CURRENT";
 const PURGED: &str = "purged";
 const TABLES: &str = "tables.";
@@ -392,7 +395,7 @@ impl Layout {
 #[must_use]
 pub fn is_storage_name(name: &str) -> bool {
     let names = [
-        VERSION, CURRENT, WAL, HISTORY, RESERVE, INCOMING, PURGED, BACKUP_LOG,
+        VERSION, CURRENT, WAL, HISTORY, RESERVE, INCOMING, PURGED, BACKUP_LOG, REPLACED,
     ];
     names.contains(&name) || generation_of(name.trim_end_matches(".damaged")).is_some()
 }

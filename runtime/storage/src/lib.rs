@@ -22,6 +22,7 @@
 //! | `workers` | Writes the WAL and checkpoints; frees space, scrubs and purges |
 //! | `shared` | The state that the workers share, and their messages |
 //! | `recovery`, `collector` | Verifies a directory at startup; frees and repairs value files |
+//! | `replaced` | Keeps a member of a replaced cluster from starting |
 //! | `snapshot` | Reads a checkpoint as a snapshot, and installs one |
 //! | `tables`, `load`, `history`, `backup_log` | The kinds of data on disk |
 //! | `layout`, `format_gate`, `reserve`, `values`, `files` | Their files |
@@ -46,6 +47,7 @@ pub mod metrics;
 pub mod os;
 mod prefill;
 pub mod recovery;
+pub mod replaced;
 mod reserve;
 pub mod rows;
 pub mod shared;

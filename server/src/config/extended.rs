@@ -27,6 +27,7 @@ const BUMP_MAX: u64 = INDEX_MAX / 2;
 pub struct Extended {
     /// Whether this member keeps its data but becomes the only member of a new cluster.
     pub force_new_cluster: bool,
+    pub(crate) replaces_cluster: Option<u64>,
     pub(crate) bump_revision: Option<u64>,
     /// The highest cluster format that this member agrees to activate.
     pub cluster_format: ClusterFormat,
@@ -84,6 +85,7 @@ impl Extended {
             force_new_cluster: flags.is_on("force-new-cluster")
                 || flags.is_given("force-new-cluster-on")
                     && flags.text("force-new-cluster-on") == flags.text("name"),
+            replaces_cluster: flags.read_given("replaces-cluster", values::cluster_id)?,
             bump_revision: (flags.is_given("bump-revision"))
                 .then(|| flags.number("bump-revision", values::count, 0..=BUMP_MAX))
                 .transpose()?,

@@ -91,6 +91,7 @@ const PER_MEMBER: &[&str] = &[
     "initial-cluster", "initial-cluster-state", "initial-cluster-token",
     "discovery", "discovery-srv", "discovery-srv-name", "discovery-fallback",
     "force-new-cluster-on", "bump-revision", "import-etcd-data", "etcd-working-dir",
+    "replaces-cluster",
 ];
 
 const fn flag(
@@ -201,6 +202,9 @@ const CLUSTERING: &[Flag] = &[
     flag(Own, "force-new-cluster-on", "NAME", "",
         "Set --force-new-cluster only on the member with this name, for members that share their \
          flags."),
+    flag(Own, "replaces-cluster", "ID", "",
+        "With or after --force-new-cluster: stop each member of the old cluster, which has this \
+         hexadecimal ID, when it reaches this one. They keep their data."),
     flag(Own, "bump-revision", "N", "",
         "How far --force-new-cluster raises the revision and the v2 index. Choose more than the \
          number of lost writes [beyond any that was issued, which needs more than 32 bits]."),

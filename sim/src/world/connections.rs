@@ -27,8 +27,8 @@ use crate::trace::event::Event;
 
 #[derive(Debug)]
 pub(super) struct Connections {
-    roster: PeerRoster,
-    directory: Arc<PeerDirectory>,
+    pub(super) roster: PeerRoster,
+    pub(super) directory: Arc<PeerDirectory>,
     /// By node index: the incarnation of the admitted process, and its entry in the roster.
     admitted: Vec<Option<(u64, PeerHandle)>>,
 }

@@ -144,6 +144,7 @@ impl Simulation {
             Event::Fork { count } => {
                 power_cuts::schedule_check(&mut self.ctx, count + 1);
                 self.auditor().check_power_cut(count)?;
+                self.auditor().check_site_loss(count)?;
                 self.auditor().check_forced_recovery(count)
             }
             Event::Heal => self.end_fault_phase(),

@@ -36,6 +36,7 @@ mod session;
 mod storage;
 mod streams;
 mod summary;
+mod survivors;
 mod timeline;
 mod transfers;
 mod unknown_peers;

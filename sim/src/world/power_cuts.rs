@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::context::Context;
+use super::host::Hosts;
 use super::nodes::Nodes;
 use super::roster::Roster;
 use super::storage::{Storages, check_repair_is_due};
@@ -19,6 +20,7 @@ pub(super) struct Auditor<'a> {
     pub(super) ctx: &'a Context,
     pub(super) checks: &'a mut Checks,
     pub(super) nodes: &'a Nodes,
+    pub(super) hosts: &'a Hosts,
     pub(super) storages: &'a Storages,
     pub(super) roster: &'a Roster,
 }

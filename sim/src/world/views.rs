@@ -59,6 +59,7 @@ impl Simulation {
             ctx: &self.ctx,
             checks: &mut self.checks,
             nodes: &self.nodes,
+            hosts: &self.hosts,
             storages: &self.storages,
             roster: &self.roster,
         }

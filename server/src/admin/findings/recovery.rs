@@ -1,9 +1,7 @@
 //! Compares the members' logs with each other and with the continuous backup, to find out whether
 //! data was lost, and which copy a recovery should start from.
 //!
-//! Logs are ranked as in an election (Raft §5.4.1): by the term of the last entry, then by its
-//! index. The applied index would not do, because a member that restarts without a quorum applies
-//! nothing beyond its last checkpoint.
+//! Logs are ranked by core's `Status::recovery_rank`: the term of the last entry, then its index.
 //!
 //! A *survivor* is a member that runs after the majority was lost. A *forced* recovery restarts one
 //! with `--force-new-cluster`.

@@ -18,9 +18,11 @@ use quorate_core::wal::slice;
 use quorate_core::{Index, RecoveredState};
 use quorate_storage::error::StartError;
 use quorate_storage::history;
+use quorate_storage::layout::REPLACED;
 use quorate_storage::log_batch::LogBatch;
 use quorate_storage::metrics::{Metrics, Registry};
 use quorate_storage::recovery::OpenFiles;
+use quorate_storage::replaced::{self, Successor};
 use quorate_storage::shared::{Links, Shared};
 
 use super::faults::Damage;
@@ -101,6 +103,44 @@ impl Storages {
             self.check_corrupt_log(node_index, &copy, draw)?;
         }
         Ok(copy.state)
+    }
+
+    /// I3: marks a copy of the volume as replaced, cuts its power, and undoes the replacement.
+    pub(in crate::world) fn check_replacement(
+        &self,
+        node_index: usize,
+        draw: &mut Draw,
+    ) -> Verdict {
+        let intact = self.recover_copy(node_index, Some(draw))?;
+        let (storage, mut volume) = (&self[node_index], intact.volume.copy());
+        let successor = Successor {
+            cluster_id: !self.bootstrap.cluster_id(),
+            founder: "survivor".to_owned(),
+        };
+        replaced::mark(&storage.layout_of(&volume), &successor).expect("a copy has no faults");
+        volume.end_process(Some(draw));
+        let is_refused = self.recover_from(node_index, &volume, 0).is_err();
+        ensure(is_refused, "I3", &[node_index], || {
+            format!("n{node_index} starts although its cluster was replaced")
+        })?;
+        storage
+            .layout_of(&volume)
+            .remove_file(REPLACED)
+            .expect("a copy has no faults");
+        let progress = |it: &RecoveredState| {
+            let last = it.entries.last().map_or(it.log_start, |entry| entry.id);
+            (it.hard_state, it.store.applied(), last)
+        };
+        let before = progress(&intact.state);
+        let after = self
+            .recover_from(node_index, &volume, 0)
+            .map(|(state, _)| progress(&state));
+        ensure(
+            after.as_ref().ok() == Some(&before),
+            "I3",
+            &[node_index],
+            || format!("once its replacement is undone, n{node_index} has {after:?} of {before:?}"),
+        )
     }
 
     /// Deletes the tables. The member must refuse to start, unless its log can rebuild them.

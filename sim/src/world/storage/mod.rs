@@ -32,6 +32,7 @@ use quorate_storage::error::StartError;
 use quorate_storage::layout::Layout;
 use quorate_storage::metrics::{Metrics, Registry};
 use quorate_storage::recovery::{self, OpenFiles};
+use quorate_storage::replaced;
 use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report, Shared};
 use quorate_storage::workers::{Policies, Workers};
 
@@ -211,6 +212,7 @@ impl Storages {
         let layout = self[node_index].layout_of(files);
         layout.check_version()?;
         layout.sync()?;
+        replaced::check(&layout)?;
         let (bootstrap, id) = (self.bootstrap.clone(), self.ids[node_index]);
         recovery::recover(&layout, self.limits, bootstrap, id, seed)
     }
