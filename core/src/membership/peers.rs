@@ -115,6 +115,9 @@ impl PeerDirectory {
 pub struct MemberProgress {
     /// The last index known to be on its disk.
     pub matched: Index,
+    /// For about how long it has lacked entries, counted from this leader's election at the
+    /// earliest. Zero if it has all.
+    pub lag: Duration,
     /// The time since its last response to this leader.
     pub last_heard: Option<Duration>,
     /// Whether it has responded within an election timeout.
@@ -123,6 +126,8 @@ pub struct MemberProgress {
     pub is_caught_up: bool,
     /// Whether it needs entries that the leader no longer has.
     pub needs_snapshot: bool,
+    /// Whether the leader delays all writes so that it can catch up from a snapshot.
+    pub slows_writes: bool,
     /// Whether it lost entries to corruption and does not count until they are replaced.
     pub is_repairing: bool,
     /// Whether it reported a full disk.

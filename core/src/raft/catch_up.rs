@@ -9,6 +9,7 @@
 use alloc::collections::BTreeMap;
 
 use crate::ids::NodeId;
+use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 use crate::raft::{Payload, Raft};
 use crate::store::Command;
@@ -73,10 +74,12 @@ impl Raft {
 
     /// The time that must pass after `command`, or `None` if writes need not slow down.
     fn write_spacing(&self, now: Instant, command: &Command) -> Option<Duration> {
-        let (used, limit) = (self.catch_up_bytes(now)?, self.snapshot_log_bytes_max());
-        if limit < self.thresholds.catch_up_bytes_min || used <= limit / 2 {
+        let RoleState::Leader(leadership) = &self.role else {
             return None;
-        }
+        };
+        let peers = leadership.progress.values();
+        let used = peers.filter_map(|it| self.catch_up_bytes(now, it)).max()?;
+        let limit = self.snapshot_log_bytes_max();
         // The unused share of the limit's second half, of which `limit / 200` is one percent.
         let percent_left = (limit.saturating_sub(used) / (limit / 200)) as u64;
         let rate_max = self.thresholds.catch_up_rate_max;
@@ -86,22 +89,23 @@ impl Raft {
         Some(Duration::from_nanos(nanos))
     }
 
-    /// The log bytes that count against the limit for the peer that is furthest behind: those that
-    /// it lacks, plus half of those that it has replayed. Without the latter, writes would settle
-    /// at exactly the peer's speed, and it would never catch up.
-    fn catch_up_bytes(&self, now: Instant) -> Option<usize> {
-        let RoleState::Leader(leadership) = &self.role else {
+    pub(super) fn slows_writes(&self, now: Instant, progress: &Progress) -> bool {
+        self.catch_up_bytes(now, progress).is_some()
+    }
+
+    /// The log bytes that count against the limit for a peer: those that it lacks, plus half of
+    /// those that it has replayed. Without the latter, writes would settle at exactly the peer's
+    /// speed, and it would never catch up. `None` if writes need not slow down for it.
+    fn catch_up_bytes(&self, now: Instant, progress: &Progress) -> Option<usize> {
+        let after = progress.snapshot_retention_index()?;
+        let health = &progress.health;
+        let is_able = health.silence(now) < self.config.election_timeout && !health.disk_full;
+        if !is_able || after < self.log.start().index {
             return None;
-        };
-        let peers = leadership.progress.values().filter_map(|progress| {
-            let after = progress.snapshot_retention_index()?;
-            let health = &progress.health;
-            let is_able = health.silence(now) < self.config.election_timeout && !health.disk_full;
-            (is_able && after >= self.log.start().index).then(|| {
-                let missing = self.log.weight(after, self.log.last().index);
-                missing.saturating_add(progress.replayed_bytes() / 2)
-            })
-        });
-        peers.max()
+        }
+        let missing = self.log.weight(after, self.log.last().index);
+        let used = missing.saturating_add(progress.replayed_bytes() / 2);
+        let limit = self.snapshot_log_bytes_max();
+        (limit >= self.thresholds.catch_up_bytes_min && used > limit / 2).then_some(used)
     }
 }

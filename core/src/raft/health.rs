@@ -59,6 +59,14 @@ impl Health {
         self.last_round.max(now.since(self.round_start))
     }
 
+    /// As [`lag`](Self::lag), but a first round counts only with its length so far.
+    fn observed_lag(&self, now: Instant) -> Duration {
+        match self.last_round {
+            Duration::MAX => now.since(self.round_start),
+            _ => self.lag(now),
+        }
+    }
+
     pub(super) fn silence(&self, now: Instant) -> Duration {
         now.since(self.last_response.unwrap_or(self.tracked_since))
     }
@@ -71,10 +79,16 @@ impl Raft {
         let last_heard = health.last_response.map(|at| now.since(at));
         Some(MemberProgress {
             matched: progress.matched(),
+            lag: if progress.matched() < self.log.last().index {
+                health.observed_lag(now)
+            } else {
+                Duration::ZERO
+            },
             last_heard,
             is_active: last_heard.is_some_and(|age| age < timeout),
             is_caught_up: health.lag(now) < timeout && !progress.is_repairing(),
             needs_snapshot: progress.needs_snapshot(),
+            slows_writes: self.slows_writes(now, progress),
             is_repairing: progress.is_repairing(),
             disk_full: health.disk_full,
         })

@@ -620,12 +620,12 @@ impl Driver {
         // has the entry that says so.
         let is_learner = self.replica.membership().is_learner(status.id);
         metrics.raft.is_learner.set(is_learner.into());
-        let matched = status.matched.iter();
-        let matched =
-            matched.filter_map(|(node, &index)| Some((peers.get(node)?.name.clone(), index)));
+        let progress = self.replica.member_progress(now).into_iter();
+        let followers =
+            progress.filter_map(|(node, it)| Some((peers.get(&node)?.name.clone(), it)));
         metrics
             .peers
-            .publish_lag(status.last.index, &matched.collect());
+            .publish_lag(status.last.index, &followers.collect());
         view
     }
 

@@ -4,13 +4,14 @@
 //! with both the ID and the name.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
+use quorate_core::membership::MemberProgress;
 use quorate_core::{Index, MemberIdentity, NodeId};
 use quorate_storage::metrics;
 use quorate_storage::metrics::histogram;
@@ -68,6 +69,8 @@ metrics! {
             => "etcd_network_snapshot_send_failures", "Failed snapshot transfers";
         lag: Family<PeerLabel, Gauge> => "quorate_follower_lag_entries",
             "Log entries the follower has not yet acknowledged; reported by the leader";
+        lag_time: Family<PeerLabel, Gauge<f64, AtomicU64>> => "quorate_follower_lag_seconds",
+            "How long the follower or learner has lacked log entries; reported by the leader";
     }
 }
 
@@ -151,14 +154,17 @@ impl PeerMetrics {
         }
     }
 
-    /// Publishes how many entries each follower is behind. Only the leader knows this, so other
-    /// members export no such series.
-    pub(crate) fn publish_lag(&self, last: Index, matched: &BTreeMap<String, Index>) {
+    /// Publishes how far each follower is behind. Only the leader knows this, so other members
+    /// export no such series.
+    pub(crate) fn publish_lag(&self, last: Index, followers: &BTreeMap<String, MemberProgress>) {
         self.exported.lag.clear();
-        for (name, matched) in matched {
+        self.exported.lag_time.clear();
+        for (name, progress) in followers {
             let peer = PeerLabel { peer: name.clone() };
-            let lag = last.0.saturating_sub(matched.0);
+            let lag = last.0.saturating_sub(progress.matched.0);
             self.exported.lag.get_or_create(&peer).set(gauge(lag));
+            let seconds = progress.lag.as_secs_f64();
+            self.exported.lag_time.get_or_create(&peer).set(seconds);
         }
     }
 

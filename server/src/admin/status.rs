@@ -144,6 +144,10 @@ pub struct MemberStatus {
     pub(crate) stuck_clients: Vec<StuckClient>,
     /// The seconds since each start that followed an unclean stop.
     pub(crate) crash_ages: Vec<u64>,
+    /// The time since it last heard from a leader, if it has since its start.
+    pub(crate) leader_silence_seconds: Option<u64>,
+    /// Whether a member of the cluster in `forced_from` has just dialed it. `None` before 0.5.0.
+    pub(crate) old_cluster_runs: Option<bool>,
 }
 
 /// The state of the connection to one peer.
@@ -157,6 +161,13 @@ pub struct PeerLink {
     pub connected: bool,
     /// How many log entries the peer lacks. Only the leader knows this.
     pub lag: Option<u64>,
+    /// For how long it has lacked entries. Only the leader knows this and the next three.
+    pub lag_seconds: Option<f64>,
+    /// Whether it responds, has disk space and has caught up, as a promotion requires.
+    pub ready_to_vote: bool,
+    pub(crate) needs_snapshot: bool,
+    /// Whether the leader delays writes so that the peer can catch up.
+    pub(crate) slows_writes: bool,
     /// The category of `error`.
     pub error_kind: Option<String>,
     /// Why there is no connection.
@@ -208,6 +219,12 @@ pub(super) async fn describe(
         id: id.to_string(),
         connected: peer.is_connected,
         lag: peer.lag,
+        lag_seconds: peer.progress.map(|it| it.lag.as_secs_f64()),
+        ready_to_vote: peer
+            .progress
+            .is_some_and(|it| it.is_active && it.is_caught_up && !it.disk_full),
+        needs_snapshot: peer.progress.is_some_and(|it| it.needs_snapshot),
+        slows_writes: peer.progress.is_some_and(|it| it.slows_writes),
         error_kind: peer
             .error
             .as_ref()
@@ -271,6 +288,8 @@ pub(super) async fn describe(
             .get()
             .map(|it| it.crash_ages())
             .unwrap_or_default(),
+        leader_silence_seconds: diagnostics.leader_silence.map(|it| it.as_secs()),
+        old_cluster_runs: Some(diagnostics.is_predecessor_dialing),
         load: None,
         limits,
         auth_enabled: auth.is_enabled(),

@@ -32,7 +32,9 @@ const ROUND_TRIP_MS_MAX: f64 = 32.0;
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let loads = survey.running();
     let loads = loads.filter_map(|(member, status)| Some((member, status.load.as_ref()?)));
-    let mut findings = assess(&Vec::from_iter(loads));
+    let members = survey.reports.iter().map(|it| &it.member);
+    let voters = Vec::from_iter(members.filter(|it| !it.is_learner).map(Member::label));
+    let mut findings = assess(&Vec::from_iter(loads), &voters);
     for (member, status) in survey.running() {
         for rule in status.limits.iter().filter(|rule| rule.waiting > 0) {
             let (name, calls) = (member.label(), counted(rule.waiting, "call"));
@@ -44,7 +46,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-fn assess(loads: &[(&Member, &Report)]) -> Vec<Finding> {
+fn assess(loads: &[(&Member, &Report)], voters: &[&str]) -> Vec<Finding> {
     let is_slow = |it: &Summary| it.slow >= SLOW_REQUESTS_MIN.max(it.served / 20);
     let slowest = loads.iter().filter(|(_, load)| is_slow(&load.summary));
     let slowest = slowest.max_by_key(|(_, load)| load.summary.slow);
@@ -63,8 +65,13 @@ fn assess(loads: &[(&Member, &Report)]) -> Vec<Finding> {
         causes.extend(found.into_iter().flatten().map(|it| (member, it)));
     }
     // A member without CPU acknowledges packets late, which looks like a slow link.
-    if symptom.is_some() && !loads.iter().any(|(_, load)| is_saturated(&load.summary)) {
-        causes.extend(link(loads));
+    if let Some((slowest, _)) = slowest
+        && !loads.iter().any(|(_, load)| is_saturated(&load.summary))
+    {
+        // No commit waits for a learner, so its links delay only its own requests.
+        causes.extend(link(loads, |name| {
+            voters.contains(&name) || name == slowest.label()
+        }));
     }
     if causes.is_empty()
         && let Some(&(member, _)) = slowest
@@ -131,12 +138,17 @@ fn cpu(name: &str, summary: &Summary) -> Option<Cause> {
     ))
 }
 
-fn link<'a>(loads: &[(&'a Member, &Report)]) -> Option<(&'a Member, Cause)> {
+fn link<'a>(
+    loads: &[(&'a Member, &Report)],
+    matters: impl Fn(&str) -> bool,
+) -> Option<(&'a Member, Cause)> {
     let links = loads.iter().flat_map(|&(member, load)| {
         let peers = load.summary.round_trips_ms.iter();
         peers.map(move |(peer, &millis)| (member, peer, millis))
     });
-    let slow = links.filter(|&(_, _, millis)| millis > ROUND_TRIP_MS_MAX);
+    let slow = links.filter(|&(member, peer, millis)| {
+        millis > ROUND_TRIP_MS_MAX && matters(member.label()) && matters(peer)
+    });
     let (member, peer, millis) = slow.max_by(|a, b| a.2.total_cmp(&b.2))?;
     let name = member.label();
     let cause = format!("the link between {name} and {peer} has a round trip of {millis:.0} ms");
@@ -165,6 +177,7 @@ mod tests {
             (json!({"syncs": 9, "syncMs": 200}), "none in the last"),
             (json!({"syncs": 10, "syncMs": 200}), "the disk of a takes 200 ms"),
             (json!({"slow": 30, "roundTripsMs": far}), "the link between a and b"),
+            (json!({"slow": 30, "roundTripsMs": {"learner": 90}}), "no disk, link, CPU or client"),
             (json!({"slow": 30, "roundTripsMs": far, "saturation": busy, "cores": 0.5}),
                 "a is short of CPU, and gets 0.5 cores; 30 of"),
             (json!({"slow": 30, "total": heavy}),
@@ -185,7 +198,10 @@ mod tests {
             let clients = [json!({"user": "app", "address": "::1", "calls": 1, "load": load})];
             let requests = [json!({"method": "Range", "key": "/pods/", "load": load})];
             let report = json!({"summary": summary, "clients": clients, "requests": requests});
-            let findings = assess(&[(&member, &serde_json::from_value(report).unwrap())]);
+            let findings = assess(
+                &[(&member, &serde_json::from_value(report).unwrap())],
+                &["b"],
+            );
             let is_named = matches!(&findings[..], [one] if one.message.starts_with(expected));
             assert!(is_named, "{expected}: {findings:?}");
         }

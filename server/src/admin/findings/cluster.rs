@@ -12,8 +12,14 @@ use crate::admin::status::{MemberStatus, PeerLink};
 /// A member that lacks more log entries than this has not caught up.
 const LAG_MAX: u64 = 5_000;
 
+/// Nor has one that has lacked any for longer than this. An alert has the same limit.
+const LAG_SECONDS_MAX: f64 = 30.0;
+
+const CATCH_UP: &str = "if the lag does not shrink, check its disk and its bandwidth to the leader";
+
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let mut findings = identity(survey);
+    findings.extend(old_cluster(survey));
     for report in &survey.reports {
         let found = member(survey, report)
             .into_iter()
@@ -64,6 +70,21 @@ fn identity(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
+/// There is no finding for the opposite, because silence does not show that it has stopped.
+fn old_cluster(survey: &Survey) -> Option<Finding> {
+    let (member, status) = survey
+        .running()
+        .find(|(_, it)| it.old_cluster_runs == Some(true))?;
+    let (name, (id, _)) = (member.label(), status.forced_from.as_ref()?);
+    let cause = format!("the old cluster still runs: a member of {id} has just dialed {name}");
+    let mut fix = Advice::StopOneCluster.with(format!(
+        "unless this is a rehearsal, stop the old members. From 0.5.0 on they stop by themselves \
+         if the member that was forced runs with --replaces-cluster {id}"
+    ));
+    fix.runbook = "docs/standby.md#an-emergency";
+    Some(Finding::failure("cluster", cause, fix))
+}
+
 fn stop_one_cluster() -> Fix {
     Advice::StopOneCluster.with(
         "after a recovery, keep the cluster of the members that were forced or restored. Save a \
@@ -74,7 +95,8 @@ fn stop_one_cluster() -> Fix {
 
 fn member(survey: &Survey, report: &Report) -> Option<Finding> {
     let (name, id) = (report.member.label(), &report.member.id);
-    let lag = survey.lag(&report.member);
+    let link = survey.link_from_leader(&report.member);
+    let lag = link.and_then(|it| it.lag);
     let is_unreadable = |it: &&Report| it.status().is_some_and(|it| it.snapshot_unreadable);
     let is_stuck = report.status().is_some() && !report.has_read();
     let lagging = match (lag, survey.leader().filter(is_unreadable)) {
@@ -84,11 +106,7 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
             let fix = format!("see the finding about {leader}");
             Some(Finding::warning("member", cause, Advice::Wait.with(fix)))
         }
-        _ => lag.filter(|&lag| lag > LAG_MAX).map(|lag| {
-            let fix = "if the lag does not shrink, check its disk and its bandwidth to the leader";
-            let cause = format!("{name} is {lag} log entries behind the leader");
-            Finding::warning("member", cause, Advice::Wait.with(fix))
-        }),
+        _ => link.and_then(|link| behind(name, link)),
     };
     let problem = match &report.state {
         State::Unreachable { error, tls_fix } => {
@@ -98,6 +116,11 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
         State::Unstarted if !survey.has_majority() => {
             unreachable_member(survey, &report.member, "its client URL is not known", None)
         }
+        // It publishes its client URLs only once it has the data.
+        State::Unstarted if link.is_some_and(|it| it.connected) => lagging.unwrap_or_else(|| {
+            let cause = format!("{name} has joined, and is catching up");
+            Finding::warning("member", cause, Advice::Wait.with(CATCH_UP))
+        }),
         State::Unstarted => Finding::warning(
             "member",
             format!("{name} was added but has not joined"),
@@ -150,6 +173,29 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
         },
     };
     Some(problem.unhealthy())
+}
+
+fn behind(name: &str, link: &PeerLink) -> Option<Finding> {
+    let (entries, seconds) = (link.lag?, link.lag_seconds.unwrap_or(0.0));
+    let is_receiving = link.needs_snapshot && link.connected;
+    if entries <= LAG_MAX && seconds <= LAG_SECONDS_MAX && !is_receiving && !link.slows_writes {
+        return None;
+    }
+    let mut cause = format!("{name} is {entries} log entries behind the leader");
+    if seconds >= 1.0 {
+        cause += &format!(", or {seconds:.0} s");
+    }
+    if is_receiving {
+        cause += "; it is receiving a snapshot";
+    }
+    if link.slows_writes {
+        cause += "; all writes are slowed down until it has caught up";
+    }
+    Some(Finding::warning(
+        "member",
+        cause,
+        Advice::Wait.with(CATCH_UP),
+    ))
 }
 
 /// A member that waits for its disk does not catch up by itself.
@@ -426,6 +472,47 @@ mod tests {
             ..Survey::default()
         };
         state_hashes(&survey).expect("two members")
+    }
+
+    #[test]
+    fn a_standby_is_reported_by_the_age_of_its_lag_and_by_its_snapshot() {
+        for (state, mut link, expected) in [
+            (State::NotQueried, json!({ "lagSeconds": 29 }), None),
+            (
+                State::NotQueried,
+                json!({ "lagSeconds": 31 }),
+                Some("or 31 s"),
+            ),
+            (
+                State::NotQueried,
+                json!({ "slowsWrites": true }),
+                Some("writes are slowed"),
+            ),
+            (State::Unstarted, json!({}), Some("has not joined")),
+            (
+                State::Unstarted,
+                json!({ "connected": true }),
+                Some("catching up"),
+            ),
+            (
+                State::Unstarted,
+                json!({ "connected": true, "needsSnapshot": true }),
+                Some("receiving a snapshot"),
+            ),
+        ] {
+            (link["id"], link["lag"]) = ("b".into(), 3.into());
+            let status = json!({ "leader": "a", "peers": [link] });
+            let survey = Survey {
+                reports: vec![Report::of(json!({ "id": "a" }), status, None)],
+                ..Survey::default()
+            };
+            let mut standby = Report::of(json!({ "id": "b" }), json!({}), None);
+            standby.state = state;
+            match (member(&survey, &standby), expected) {
+                (Some(found), Some(text)) => assert!(found.message.contains(text), "{found:?}"),
+                (found, _) => assert!(found.is_none() && expected.is_none(), "{link}: {found:?}"),
+            }
+        }
     }
 
     #[test]

@@ -354,10 +354,26 @@ fn best_copy(
         (Some(_), None) => ". The backup cannot restore a latest state of this cluster",
         (Some(_), Some(_)) => "",
     };
-    let cause = format!("{name} has the most complete log: {logs}{unchecked}");
+    let (_, status) = survey.running().find(|(it, _)| it.id == member.id)?;
+    // Earlier releases report neither field, and would refuse the flag below.
+    let is_current = status.old_cluster_runs.is_some();
+    let silence = match status.leader_silence_seconds {
+        Some(seconds) => format!("for {}", duration(seconds)),
+        None if is_current => "since its start".to_owned(),
+        None => "recently".to_owned(),
+    };
+    let cause = format!(
+        "{name} has the most complete log: {logs}{unchecked}. It has not heard from a leader \
+         {silence}; voters that do not respond here may still be serving"
+    );
+    let replaces = survey
+        .cluster_id()
+        .filter(|_| is_current)
+        .map(|id| format!(" --replaces-cluster {id}"));
     let fix = format!(
-        "{CONDITION}, stop all members and start {name} with --force-new-cluster. If it has that \
-         flag already, first delete the file `forced` in its data directory"
+        "{CONDITION}, stop all members and start {name} with --force-new-cluster{}. If it has \
+         that flag already, first delete the file `forced` in its data directory",
+        replaces.unwrap_or_default()
     );
     Some(Finding::warning("recovery", cause, Advice::ForceSurvivor.with(fix)).about(member))
 }

@@ -130,8 +130,12 @@ impl Survey {
     /// How many of the leader's log entries a member lacks.
     #[must_use]
     pub fn lag(&self, member: &Member) -> Option<u64> {
+        self.link_from_leader(member)?.lag
+    }
+
+    pub(super) fn link_from_leader(&self, member: &Member) -> Option<&PeerLink> {
         let links = &self.leader()?.status()?.peers;
-        links.iter().find(|link| link.id == member.id)?.lag
+        links.iter().find(|link| link.id == member.id)
     }
 
     /// Whether a majority of the voters is running and may vote. A leader proves that, even if the

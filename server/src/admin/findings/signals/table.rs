@@ -146,6 +146,17 @@ pub(super) const SIGNALS: &[Signal] = &[
             one failure fewer until it catches up.",
     },
     Signal {
+        alert: "QuorateStandbyLags",
+        condition: Covered("quorate_follower_lag_seconds > 30"),
+        delay: Some("2m"),
+        level: Warning,
+        check: "member",
+        runbook: "docs/standby.md#watch-the-lag",
+        summary: "{peer} is {duration} behind the leader",
+        description: "A recovery from this learner or follower would lose the writes of that \
+            time. Check that it runs, its disk, and its link to the leader.",
+    },
+    Signal {
         alert: "QuorateMemberSteppedAside",
         condition: Covered("quorate_stepped_aside == 1"),
         delay: Some("5m"),

@@ -41,6 +41,8 @@ const ALERTS: &[(&str, Cause)] = &[
         quorate_peer_packets_sent_total{peer=\"b\"} 100\n\
         quorate_peer_packets_sent_total{peer=\"c\"} 9000")),
     ("MemberLags", Status(r#"{"peers": [{"id": "a", "connected": true, "lag": 10001}]}"#)),
+    ("StandbyLags",
+        Status(r#"{"peers": [{"id": "a", "connected": true, "lag": 1, "lagSeconds": 31}]}"#)),
     ("MemberSteppedAside", Table("a member refuses its peers")),
     ("StateCorrupt", Metrics("quorate_corrupt_alarm 1")),
     ("DiskHangs", Metrics("quorate_disk_operation_seconds 31.4")),
