@@ -65,6 +65,7 @@ mod signals;
 mod snapshot;
 mod status;
 mod survey;
+mod switchover;
 mod timelines;
 mod top;
 mod tree;

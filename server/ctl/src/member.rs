@@ -13,6 +13,7 @@ use crate::error::{Error, Result, required};
 use crate::options::Options;
 use crate::output::{self, double_quoted, errln, outln, printable};
 use crate::survey::priorities;
+use crate::switchover::{self, Step};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -45,6 +46,20 @@ pub(crate) enum Command {
     Promote {
         /// Name or ID
         member: String,
+    },
+    /// Make a voter a learner, which keeps its data
+    Demote {
+        /// Name or ID
+        member: String,
+    },
+    /// Make these members the voters, and all others learners
+    Switchover {
+        /// Names or IDs
+        #[arg(required = true)]
+        members: Vec<String>,
+        /// Do not ask before lowering the number of voters
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Remove a failed member and add its replacement
     Replace(Replace),
@@ -135,15 +150,25 @@ impl Command {
             }
             Self::Promote { member } => {
                 let id = &cluster.find(&member)?.id;
-                let request = cluster
-                    .client
-                    .members_request(Method::POST, &format!("/{id}/promote"));
-                cluster.client.execute(request).await?;
+                Step::Promote.request(&cluster.client, id).await?;
                 options.print(
                     &format!("Promoted member {id} to voter"),
                     &json!({ "promoted": id }),
                 );
                 Ok(())
+            }
+            Self::Demote { member } => {
+                let id = &cluster.find(&member)?.id;
+                Step::Demote.request(&cluster.client, id).await?;
+                options.print(
+                    &format!("Demoted member {id} to learner"),
+                    &json!({ "demoted": id }),
+                );
+                Ok(())
+            }
+            Self::Switchover { members, yes } => {
+                let ids = members.iter().map(|it| Ok(cluster.find(it)?.id.clone()));
+                switchover::run(&cluster.client, &ids.collect::<Result<_>>()?, yes).await
             }
             Self::Replace(replace) => replace.run(&mut cluster).await,
         }

@@ -1,7 +1,7 @@
 //! `GET /admin/status`: a member's own view of the cluster, for `quoratectl status` and `doctor`.
 //! It needs no quorum, and is restricted to root when authentication is on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use http::request::Parts;
@@ -148,6 +148,23 @@ pub struct MemberStatus {
     pub(crate) leader_silence_seconds: Option<u64>,
     /// Whether a member of the cluster in `forced_from` has just dialed it. `None` before 0.5.0.
     pub(crate) old_cluster_runs: Option<bool>,
+    /// The roles in its applied membership. `None` before 0.5.0.
+    pub roles: Option<Roles>,
+}
+
+/// Which members vote, by their IDs.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Roles {
+    /// The voters.
+    pub voters: BTreeSet<String>,
+    /// The learners that the leader will promote by itself.
+    pub future_voters: BTreeSet<String>,
+    /// Whether a change of the voters is in progress.
+    pub changing: bool,
+    /// Why a demotion would be refused.
+    pub demotion_obstacle: Option<String>,
 }
 
 /// The state of the connection to one peer.
@@ -290,6 +307,7 @@ pub(super) async fn describe(
             .unwrap_or_default(),
         leader_silence_seconds: diagnostics.leader_silence.map(|it| it.as_secs()),
         old_cluster_runs: Some(diagnostics.is_predecessor_dialing),
+        roles: Some(roles(app, view, diagnostics)),
         load: None,
         limits,
         auth_enabled: auth.is_enabled(),
@@ -302,5 +320,20 @@ pub(super) async fn describe(
             .map(|(index, hash)| (index.0, format!("{hash:032x}")))
             .collect(),
         purge: diagnostics.purge.as_ref().map(PurgeProgress::of),
+    }
+}
+
+fn roles(app: &App, view: &View, diagnostics: &Diagnostics) -> Roles {
+    let membership = &diagnostics.membership;
+    let applied = membership.configuration();
+    let future = membership
+        .members()
+        .iter()
+        .filter(|(_, it)| it.auto_promote);
+    Roles {
+        voters: applied.voters.iter().map(ToString::to_string).collect(),
+        future_voters: future.map(|(id, _)| id.to_string()).collect(),
+        changing: applied.is_joint() || view.status.configuration != *applied,
+        demotion_obstacle: app.process.health.demotion_obstacle(diagnostics),
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_core::replica::Impairment;
-use quorate_runtime::{BackupKind, Node, PeerTls, View, forced_from};
+use quorate_runtime::{BackupKind, Diagnostics, Node, PeerTls, View, forced_from};
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
@@ -30,6 +30,7 @@ pub(crate) struct HealthInputs {
     snapshot_file: PathBuf,
     pub(crate) requires_certificates: OnceLock<bool>,
     pub(crate) has_peer_certificates: OnceLock<bool>,
+    is_in_statefulset: OnceLock<bool>,
     /// A timeline with writes that this cluster lacks. The backup sets it through `PUT /admin/log`.
     pub(crate) lost_timeline: Mutex<Option<String>>,
     /// If `--force-new-cluster` created this cluster: the ID of the cluster that it replaced, and
@@ -95,6 +96,8 @@ impl HealthInputs {
         self.requires_certificates.get_or_init(|| is_required);
         self.has_peer_certificates
             .get_or_init(|| options.cluster.tls != PeerTls::SelfMade);
+        self.is_in_statefulset
+            .get_or_init(|| options.cluster.statefulset.is_some());
         self.doubts
             .get_or_init(|| options.extended().doubts.clone());
         self.settings
@@ -110,6 +113,24 @@ impl HealthInputs {
         if let Some(origin) = self.snapshot_file.parent().and_then(forced_from) {
             self.forced_from.get_or_init(|| origin);
         }
+    }
+
+    /// Why this member refuses to demote any member, if it does.
+    pub(crate) fn demotion_obstacle(&self, diagnostics: &Diagnostics) -> Option<String> {
+        if self.is_in_statefulset.get() == Some(&true) {
+            return Some(
+                "with --statefulset all members vote, or a rollout would never end".into(),
+            );
+        }
+        // Any of them may become the leader while the request is pending.
+        let older = diagnostics.peers.values().filter(|it| it.lacks_demotions);
+        let names = Vec::from_iter(older.map(|it| it.name.as_str()));
+        (!names.is_empty()).then(|| {
+            format!(
+                "a demotion needs quorate 0.5.0; upgrade {}",
+                names.join(", ")
+            )
+        })
     }
 
     pub(crate) fn stuck_clients(&self, view: &View, now: Instant) -> Vec<StuckClient> {

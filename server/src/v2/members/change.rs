@@ -1,4 +1,4 @@
-//! Adds, updates, promotes and removes members, and transfers leadership.
+//! Adds, updates, promotes, demotes and removes members, and transfers leadership.
 
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
@@ -28,6 +28,7 @@ enum Action {
     },
     Update(NodeId, Vec<String>),
     Promote(NodeId),
+    Demote(NodeId),
     Remove(NodeId),
     TransferLeadership(NodeId),
 }
@@ -43,13 +44,16 @@ pub(super) async fn serve(
     let fields = Fields::read(app, head, body);
     let action = match (&head.method, rest, rest.strip_suffix(b"/promote")) {
         (&Method::POST, _, Some(id)) => Action::Promote(parse_id(id)?),
-        (&Method::POST, ..) => {
-            let fields = fields.await?;
-            Action::Add {
-                peer_urls: fields.peer_urls()?,
-                is_learner: fields.get("isLearner")?,
+        (&Method::POST, ..) => match rest.strip_suffix(b"/demote") {
+            Some(id) => Action::Demote(parse_id(id)?),
+            None => {
+                let fields = fields.await?;
+                Action::Add {
+                    peer_urls: fields.peer_urls()?,
+                    is_learner: fields.get("isLearner")?,
+                }
             }
-        }
+        },
         (_, b"" | b"/", _) => return Ok(reply::method_not_allowed()),
         (&Method::PUT, b"/leader", _) => {
             let id: String = fields.await?.get("id")?;
@@ -67,6 +71,15 @@ pub(super) async fn serve(
         }
         Err(error) => return Ok(action.error_reply(&error)),
     };
+    if let Action::Demote(_) = action {
+        let obstacle = match app.node.diagnostics().await {
+            Ok(diagnostics) => app.process.health.demotion_obstacle(&diagnostics),
+            Err(error) => return Ok(action.error_reply(&error)),
+        };
+        if let Some(obstacle) = obstacle {
+            return Err(Failure::new(StatusCode::CONFLICT, obstacle));
+        }
+    }
     let result = action.perform(&app.node).await;
     Ok(result.unwrap_or_else(|error| action.error_reply(&error)))
 }
@@ -92,6 +105,10 @@ impl Action {
             }
             Self::Promote(id) => {
                 node.change_membership(MembershipChange::Promote { id })
+                    .await?
+            }
+            Self::Demote(id) => {
+                node.change_membership(MembershipChange::Demote { id })
                     .await?
             }
             Self::Remove(id) => {
@@ -134,6 +151,9 @@ impl Action {
                 StatusCode::GONE,
                 format!("Member permanently removed: {id}"),
             ),
+            MembershipError::LastVoter if matches!(self, Self::Demote(_)) => {
+                Failure::new(StatusCode::CONFLICT, "cannot demote the only voting member")
+            }
             MembershipError::IdExists(_) => {
                 Failure::new(StatusCode::CONFLICT, "membership: ID exists")
             }
