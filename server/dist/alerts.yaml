@@ -103,6 +103,18 @@ groups:
           summary: "{{ $labels.peer }} is {{ $value }} log entries behind"
           description: "The follower is down or cannot keep up with writes. The cluster tolerates one failure fewer until it catches up."
 
+      - alert: QuorateStandbyLags
+        expr: >-
+          quorate_follower_lag_seconds > 30
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          check: "member"
+          runbook_url: docs/standby.md#watch-the-lag
+          summary: "{{ $labels.peer }} is {{ $value | humanizeDuration }} behind the leader"
+          description: "A recovery from this learner or follower would lose the writes of that time. Check that it runs, its disk, and its link to the leader."
+
       - alert: QuorateMemberSteppedAside
         expr: >-
           quorate_stepped_aside == 1

@@ -434,7 +434,7 @@ impl Serving {
                 metrics,
                 peers.serve_within(peer_budget, &peer_router, &peer_tls, stopped, GRACE)
             );
-            client_router.flush_audit_log().await;
+            client_router.flush_telemetry().await;
         });
         Ok(Self {
             addresses,

@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 
 use super::flags::{Layer, Setting};
-use super::table::{Flag, State};
+use super::table::Flag;
 use super::warnings::Warnings;
 use super::{UsageError, hints, table, values};
 
@@ -41,7 +41,7 @@ pub(super) fn read(
         let meant = layer.spell(flag);
         let entry = format!("{variable} (not {meant}?)");
         // Bitnami's image passes `ETCD_CONF_FILE` to its own script.
-        let is_harmless = flag.state == State::Ignored || name == "conf-file";
+        let is_harmless = flag.accepts_anything() || name == "conf-file";
         if is_off(&value) && flag.default != "true" || is_harmless {
             unknown.push(entry);
         } else if !table::restricts(flag) {

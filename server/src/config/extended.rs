@@ -16,7 +16,7 @@ use super::flags::Flags;
 use super::sources::Sources;
 use super::v3::{Http2Options, V3Options};
 use super::warnings::Warnings;
-use super::{HashCheckOptions, LogOptions, UsageError, memory, shared, tls, values};
+use super::{HashCheckOptions, LogOptions, TraceOptions, UsageError, memory, shared, tls, values};
 
 /// The limit for `--bump-revision`, which leaves half of the index range for later writes.
 const BUMP_MAX: u64 = INDEX_MAX / 2;
@@ -60,6 +60,8 @@ pub struct Extended {
     /// Whether a flag has fixed the log for lagging followers, whatever the memory.
     pub(crate) has_fixed_log: bool,
     pub(crate) logs: LogOptions,
+    /// `None` if tracing is off.
+    pub(crate) trace: Option<TraceOptions>,
     pub(crate) hash_check: HashCheckOptions,
     pub(crate) http2: Http2Options,
     pub(crate) doubts: Vec<String>,
@@ -111,6 +113,7 @@ impl Extended {
             backup_log_bytes: flags.read("backup-log-bytes", values::bytes)?,
             leader_priority: flags.number("leader-priority", values::count, 0..=u16::MAX.into())?,
             logs: LogOptions::check(flags, warnings)?,
+            trace: TraceOptions::check(flags, warnings),
             hash_check: HashCheckOptions::check(flags, warnings)?,
             http2: Http2Options::check(flags)?,
             doubts: Vec::new(),

@@ -108,7 +108,7 @@ impl Flags {
         }
         match self.current.insert(name, setting) {
             Some(other) if other.layer < layer => self.overridden.push(other),
-            Some(other) if other.flag.name != flag.name => {
+            Some(other) if other.flag.name != flag.name && !flag.accepts_anything() => {
                 return Err(UsageError::new(format!(
                     "--{} and --{} are aliases; use only --{name}",
                     other.flag.name, flag.name
@@ -196,6 +196,7 @@ impl Flags {
             match given.flag.state {
                 State::Ignored => ignored_flags.push(given.flag.name),
                 State::Refused => check_refused(given)?,
+                State::Supported | State::Renamed(_) if given.flag.accepts_anything() => {}
                 State::Supported | State::Own | State::Renamed(_) => check_value(name, given)?,
                 State::Address(_) => {
                     check_value(name, given)?;
@@ -210,6 +211,13 @@ impl Flags {
             }
         }
         Ok(ignored_flags)
+    }
+
+    /// Validates a flag that [`Self::validate`] has let pass with any value.
+    pub(super) fn validate_one(&self, name: &str) -> Result<(), UsageError> {
+        self.current
+            .get(name)
+            .map_or(Ok(()), |given| check_value(name, given))
     }
 
     pub(super) fn is_given(&self, name: &str) -> bool {

@@ -74,7 +74,11 @@ pub(super) fn help() -> String {
                 flag.takes
             };
             let head = format!("{star} --{} {value}", flag.name);
-            let lines = wrap(&describe(flag), COLUMNS - INDENT);
+            let head = head.trim_end();
+            let mut lines = wrap(&describe(flag), COLUMNS - INDENT);
+            if head.len() >= INDENT {
+                lines.insert(0, String::new());
+            }
             let _ = writeln!(
                 help,
                 "{head:INDENT$}{}",

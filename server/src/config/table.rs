@@ -55,6 +55,11 @@ impl Flag {
         matches!(self.takes, "FILE" | "DIR")
     }
 
+    /// Whether no value may prevent a start, because a release has accepted and ignored the flag.
+    pub(super) fn accepts_anything(&self) -> bool {
+        self.state == Ignored || TRACING.iter().any(|it| it.name == self.current_name())
+    }
+
     pub(super) fn is_secret(&self) -> bool {
         matches!(self.name, "discovery-user" | "discovery-password")
     }
@@ -91,7 +96,7 @@ const PER_MEMBER: &[&str] = &[
     "initial-cluster", "initial-cluster-state", "initial-cluster-token",
     "discovery", "discovery-srv", "discovery-srv-name", "discovery-fallback",
     "force-new-cluster-on", "bump-revision", "import-etcd-data", "etcd-working-dir",
-    "replaces-cluster",
+    "replaces-cluster", "distributed-tracing-address", "distributed-tracing-instance-id",
 ];
 
 const fn flag(
@@ -126,6 +131,7 @@ pub(super) const GROUPS: &[(&str, &[Flag])] = &[
     ("Security", SECURITY),
     ("Storage", STORAGE),
     ("Logging and monitoring", LOGGING),
+    ("Tracing", TRACING),
     ("Corruption checks", CORRUPTION),
     ("Proxy", PROXY),
     ("Experimental etcd flags", EXPERIMENTS),
@@ -395,6 +401,20 @@ const LOGGING: &[Flag] = &[
 ];
 
 #[rustfmt::skip]
+const TRACING: &[Flag] = &[
+    flag(Supported, "enable-distributed-tracing", "", "false",
+        "Export an OpenTelemetry span for each sampled request."),
+    flag(Supported, "distributed-tracing-address", "ADDRESS", "localhost:4317",
+        "The collector, which is sent OTLP over gRPC without TLS."),
+    flag(Supported, "distributed-tracing-service-name", "NAME", "etcd",
+        "The attribute service.name of the spans."),
+    flag(Supported, "distributed-tracing-instance-id", "NAME", "",
+        "Their attribute service.instance.id."),
+    flag(Supported, "distributed-tracing-sampling-rate", "COUNT", "0",
+        "How many of a million requests without a valid traceparent header are sampled."),
+];
+
+#[rustfmt::skip]
 const CORRUPTION: &[Flag] = &[
     flag(Supported, "corrupt-check-time", "TIME", "0",
         "Time between comparisons of the state hash with the other members'; 0 disables them."),
@@ -429,12 +449,32 @@ const EXPERIMENTS: &[Flag] = &[
     ignored("experimental-bootstrap-defrag-threshold-megabytes", "COUNT"),
     ignored("experimental-compaction-batch-limit", "COUNT"),
     ignored("experimental-compaction-sleep-interval", "TIME"),
-    ignored("experimental-distributed-tracing-address", "ADDRESS"),
-    ignored("experimental-distributed-tracing-instance-id", "NAME"),
-    ignored("experimental-distributed-tracing-sampling-rate", "COUNT"),
-    ignored("experimental-distributed-tracing-service-name", "NAME"),
+    old(
+        "experimental-distributed-tracing-address",
+        "ADDRESS",
+        Renamed("distributed-tracing-address"),
+    ),
+    old(
+        "experimental-distributed-tracing-instance-id",
+        "NAME",
+        Renamed("distributed-tracing-instance-id"),
+    ),
+    old(
+        "experimental-distributed-tracing-sampling-rate",
+        "COUNT",
+        Renamed("distributed-tracing-sampling-rate"),
+    ),
+    old(
+        "experimental-distributed-tracing-service-name",
+        "NAME",
+        Renamed("distributed-tracing-service-name"),
+    ),
     ignored("experimental-downgrade-check-time", "TIME"),
-    ignored("experimental-enable-distributed-tracing", ""),
+    old(
+        "experimental-enable-distributed-tracing",
+        "",
+        Renamed("enable-distributed-tracing"),
+    ),
     ignored("experimental-enable-lease-checkpoint", ""),
     ignored("experimental-enable-lease-checkpoint-persist", ""),
     ignored("experimental-enable-v2v3", "PREFIX"),
@@ -486,12 +526,7 @@ const OTHERS: &[Flag] = &[
     ignored("bootstrap-defrag-threshold-megabytes", "COUNT"),
     ignored("compaction-batch-limit", "COUNT"),
     ignored("compaction-sleep-interval", "TIME"),
-    ignored("distributed-tracing-address", "ADDRESS"),
-    ignored("distributed-tracing-instance-id", "NAME"),
-    ignored("distributed-tracing-sampling-rate", "COUNT"),
-    ignored("distributed-tracing-service-name", "NAME"),
     ignored("downgrade-check-time", "TIME"),
-    ignored("enable-distributed-tracing", ""),
     ignored("max-learners", "COUNT"),
     ignored("memory-mlock", ""),
     ignored("next-cluster-version-compatible", ""),

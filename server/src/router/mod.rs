@@ -31,6 +31,7 @@ use crate::state::App;
 use crate::statefulset::{Pod, REPORT_PATH};
 use crate::telemetry::scrape::Scraper;
 use crate::telemetry::security::SecurityLog;
+use crate::telemetry::trace::{self, Tracer};
 use crate::tls::CommonName;
 use crate::v2::members;
 use crate::{v3, version};
@@ -63,6 +64,8 @@ pub struct Router {
     /// Encodes `/metrics` for the metrics ports. It is separate from that of the client ports, so
     /// that a scrape here does not wait for one there.
     scraper: Scraper,
+    /// Set on the client ports while tracing is on.
+    tracer: Option<Tracer>,
 }
 
 /// What serves a router's requests.
@@ -107,6 +110,7 @@ impl Router {
             budget: Budget::for_connections(1),
             metrics_budget: Budget::for_connections(1),
             scraper: Scraper::default(),
+            tracer: None,
         }
     }
 
@@ -126,6 +130,7 @@ impl Router {
             starting: Some(Arc::new(Starting::new(options))),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
             pod,
+            tracer: options.extended().trace.as_ref().and_then(Tracer::start),
             metrics_budget: budget.for_probes(for_metrics, METRICS_CONNECTIONS_MAX),
             budget,
             ..Self::new()
@@ -143,8 +148,11 @@ impl Router {
         }
     }
 
-    pub(crate) async fn flush_audit_log(&self) {
+    pub(crate) async fn flush_telemetry(&self) {
         self.security_log.flush().await;
+        if let Some(tracer) = &self.tracer {
+            tracer.flush().await;
+        }
     }
 
     /// A router to the same backend that serves only metrics and health probes.
@@ -152,6 +160,7 @@ impl Router {
     pub fn for_metrics(&self) -> Self {
         Self {
             audience: Audience::Scrapers,
+            tracer: None,
             budget: Arc::clone(&self.metrics_budget),
             ..self.clone()
         }
@@ -163,6 +172,7 @@ impl Router {
     pub fn for_peers(&self, common_name: Option<String>) -> Self {
         Self {
             audience: Audience::Peers(common_name),
+            tracer: None,
             ..self.clone()
         }
     }
@@ -198,6 +208,9 @@ impl Router {
         let log = Arc::clone(&self.security_log);
         app.node.metrics().register(|registry| {
             log.register_metrics(registry);
+            if let Some(tracer) = &self.tracer {
+                tracer.register_metrics(registry);
+            }
             (self.budget).register_metrics(registry, extended.client_memory_bytes);
         });
         self.budget.enable_backstop(Some(app.node.clone()));
@@ -338,7 +351,7 @@ impl Router {
         }
     }
 
-    /// Serves any request but an ordinary gRPC call.
+    /// Serves any request. An ordinary gRPC call that is not traced takes a shorter path.
     async fn route_api(&self, mut request: Request<Incoming>, connection: &Connection) -> Reply {
         if let Some(record) = request.body().record.clone() {
             request.extensions_mut().insert(record);
@@ -430,6 +443,16 @@ impl Handler for Router {
         request: Request<Incoming>,
         connection: &'a Connection,
     ) -> BoxFuture<'a, Reply> {
+        if let Some(tracer) = &self.tracer
+            && let Some(record) = request.body().record.clone()
+            && tracer.begin(&request, &record)
+        {
+            return Box::pin(async move {
+                let reply = self.route_api(request, connection).await;
+                trace::update(&record, |it| it.status = Some(reply.status()));
+                reply
+            });
+        }
         let (head, body) = request.into_parts();
         let is_usual = |name: &HeaderName| {
             !PAGE_HEADERS.contains(name)

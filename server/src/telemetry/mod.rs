@@ -16,6 +16,7 @@ pub(crate) mod security;
 pub(crate) mod stuck_clients;
 pub mod systemd;
 pub mod timing;
+pub(crate) mod trace;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -208,7 +208,8 @@ impl SlowRequests {
             // Other downloads, such as backups, are expected to take long.
             let waits_for_client =
                 facts.key.is_some() && length.is_none_or(|it| it > UNREAD_BYTES_MAX);
-            if self.threshold.is_none() || !waits_for_client && !self.is_slow(whole) {
+            let may_be_slow = self.is_slow(whole) || waits_for_client && self.threshold.is_some();
+            if !may_be_slow && facts.traced.is_none() {
                 return;
             }
             let mut candidate = Candidate::new(head, status, *times, record.client());
@@ -224,7 +225,11 @@ impl SlowRequests {
                 candidate.disk = Some(disk);
                 candidate.replication = Some((to - from).saturating_sub(disk));
             }
-            facts.set_epilogue(move |facts| {
+            if let Some(traced) = &mut facts.traced {
+                traced.phases = candidate.phases();
+                traced.unread_since = waits_for_client.then_some(whole);
+            }
+            facts.add_epilogue(move |facts| {
                 let reader = if waits_for_client {
                     now.elapsed()
                 } else {
@@ -270,6 +275,7 @@ impl SlowRequests {
             body_ms = phases.map(|phases| millis(phases.body)),
             member_ms = phases.map(|phases| millis(phases.member)),
             answer_ms = phases.map(|phases| millis(phases.answer)),
+            trace_id = facts.traced.as_ref().map(|it| it.trace_id.to_string()),
             left_out,
             "slow request"
         );
@@ -287,6 +293,21 @@ impl Candidate {
             disk: None,
             replication: None,
         }
+    }
+
+    /// The phases that it has had, under their names in the log.
+    fn phases(&self) -> Vec<(&'static str, Duration)> {
+        let parts = self.times.parts.map(|(_, phases)| phases);
+        let all = [
+            ("disk", self.disk),
+            ("replication", self.replication),
+            ("body", parts.map(|it| it.body)),
+            ("member", parts.map(|it| it.member)),
+            ("answer", parts.map(|it| it.answer)),
+        ];
+        all.into_iter()
+            .filter_map(|(name, time)| Some((name, time?)))
+            .collect()
     }
 }
 

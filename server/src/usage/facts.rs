@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::StatusCode;
+use opentelemetry::TraceId;
 use quorate_core::store::Value;
 use tonic::{Code, Status};
 
@@ -90,7 +92,23 @@ pub(crate) struct Facts {
     watched: Option<Name>,
     /// For a v3 watch, the revision up to which events have been sent.
     delivered: Option<i64>,
+    /// Set if the request is sampled for tracing.
+    pub(crate) traced: Option<Box<Traced>>,
     epilogue: Option<Epilogue>,
+}
+
+/// The further facts that only a span needs.
+#[derive(Clone, Debug)]
+pub(crate) struct Traced {
+    pub(crate) trace_id: TraceId,
+    /// `None` if the client has left before the response.
+    pub(crate) status: Option<StatusCode>,
+    /// Set for a v3 call.
+    pub(crate) code: Option<Code>,
+    /// The phases of the log of slow requests, by name.
+    pub(crate) phases: Vec<(&'static str, Duration)>,
+    /// When a response was ready that then had to wait for its client to read it.
+    pub(crate) unread_since: Option<Duration>,
 }
 
 impl Name {
@@ -173,8 +191,14 @@ impl Facts {
         self.delivered = Some(through);
     }
 
-    pub(crate) fn set_epilogue(&mut self, epilogue: impl FnOnce(&Self) + Send + 'static) {
-        self.epilogue = Some(Epilogue(Box::new(epilogue)));
+    pub(crate) fn add_epilogue(&mut self, epilogue: impl FnOnce(&Self) + Send + 'static) {
+        let earlier = self.epilogue.take();
+        self.epilogue = Some(Epilogue(Box::new(move |facts| {
+            if let Some(Epilogue(earlier)) = earlier {
+                earlier(facts);
+            }
+            epilogue(facts);
+        })));
     }
 
     pub(crate) const fn bytes(&self) -> (u64, u64) {

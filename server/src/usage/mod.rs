@@ -12,7 +12,7 @@ mod space;
 mod table;
 
 pub(crate) use activity::{Activity, FRAME, Interval, KEPT, Vitals};
-pub(crate) use facts::{Facts, Name, Outcome};
+pub(crate) use facts::{Facts, Name, Outcome, Traced};
 pub(crate) use names::{escape, rule_label};
 pub use report::{Report, Row, Summary};
 pub use rules::RuleUse;

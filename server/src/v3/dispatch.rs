@@ -159,6 +159,7 @@ async fn serve(
             .trust(|| owner::of_caller(node, caller, None).filter(|_| !method.has(GUEST)))
     };
     trust(&caller);
+    record.facts(|facts| (facts.method, facts.counts.calls) = (method.path, 1));
     let admitted = record.admit(method.charge_kind()).await;
     if admitted.is_ok() {
         // The check of a JWT may have been postponed. It runs only after admission, so that the
@@ -166,7 +167,6 @@ async fn serve(
         caller.finish(&head, passwords).await;
         trust(&caller);
     }
-    record.facts(|facts| (facts.method, facts.counts.calls) = (method.path, 1));
     let checks_credentials =
         owner::identify(&record, node, passwords, (&head, &metadata), Some(&caller));
     api.metrics.on_start(index, metadata.api_version);

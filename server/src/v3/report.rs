@@ -15,6 +15,7 @@ use super::methods::{KV, UNTIMED};
 use super::wire::json;
 use super::{audit, error, failover};
 use crate::telemetry::timing::Times;
+use crate::telemetry::trace;
 use crate::usage::Outcome;
 
 /// Owns a call, and reports it when dropped.
@@ -97,9 +98,14 @@ impl Reporter {
 impl Drop for Reporter {
     fn drop(&mut self) {
         let (call, took) = (&self.call, self.call.record.age());
-        let (mut outcome, revision, is_write) = call.record.facts(|facts| {
+        let (mut outcome, revision, is_write, is_traced) = call.record.facts(|facts| {
             let is_write = facts.submitted.map(|_| facts.is_write);
-            (std::mem::take(&mut facts.outcome), facts.revision, is_write)
+            (
+                std::mem::take(&mut facts.outcome),
+                facts.revision,
+                is_write,
+                facts.traced.is_some(),
+            )
         });
         if matches!(outcome, Outcome::Waiting | Outcome::Running)
             && self.deadline.is_some_and(|it| it <= Instant::now())
@@ -116,6 +122,9 @@ impl Drop for Reporter {
             Outcome::Waiting | Outcome::Running => Code::Cancelled,
         };
         (call.api.metrics).on_end(call.method, code, took, is_write);
+        if is_traced {
+            trace::update(&call.record, |it| it.code = Some(code));
+        }
         if self.is_open {
             return;
         }
