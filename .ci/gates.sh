@@ -10,7 +10,7 @@ gate_format() {
 
 gate_mutants_apply() {
     local patch patches=(sim/mutants/*.patch)
-    ((${#patches[@]} <= 60)) || fail "sim/mutants has ${#patches[@]} patches; keep at most 60"
+    ((${#patches[@]} <= 70)) || fail "sim/mutants has ${#patches[@]} patches; keep at most 70"
     for patch in "${patches[@]}"; do
         git apply --check "$patch" || fail "$patch no longer applies; update it"
     done

@@ -56,7 +56,7 @@ impl Status {
     /// log, as in an election (Raft §5.4.1). The applied index would not do, because a member that
     /// restarts without a quorum applies nothing beyond its last checkpoint.
     #[must_use]
-    pub const fn recovery_rank(&self) -> LogId {
+    pub fn recovery_rank(&self) -> LogId {
         self.last
     }
 }

@@ -3,6 +3,7 @@
 //! failover on a network without jitter.
 
 mod cluster;
+mod demotion;
 mod failover;
 mod greedy;
 mod hashes;
@@ -18,13 +19,14 @@ const STREAM: u64 = 1 << 52;
 type Drill = fn(Draw) -> Verdict;
 
 /// `(drill, its random stream, n)`. The drill runs in one of `n` seeds.
-const DRILLS: [(Drill, u64, u64); 5] = [
+const DRILLS: [(Drill, u64, u64); 6] = [
     // The greedy drill takes about as long as the rest of a seed.
     (greedy::run, 3, 4),
     (overload::run, 10, 3),
     (hashes::run, 12, 8),
     (latency::run, 4, 8),
     (failover::run, 13, 2),
+    (demotion::run, 14, 8),
 ];
 
 pub(super) fn run(seed: Seed) -> Verdict {
