@@ -424,6 +424,12 @@ gate_networks() {
     server/tests/interop/openssl/server_names.py "$quorate"
 }
 
+gate_standby() {
+    need_server
+    isolate
+    timeout 1200 server/tests/faults/standby.py "$quorate"
+}
+
 gate_small_disks() {
     need_tests
     isolate

@@ -177,7 +177,8 @@ gate_upgrade_from_0c427947() {
 }
 
 gate_upgrade_from_db3e498() {
-    upgrade_from db3e498
+    # Cluster format 1 has no learners.
+    upgrade_from db3e498 --skip a_demotion_waits
 }
 
 # Enters the release's tree, with today's programs where its tests and scripts look for their own.

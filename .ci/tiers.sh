@@ -44,6 +44,7 @@ release_server_gates=(
     follow
     permissions
     networks
+    standby
     secure_cluster
     small_disks
     corruption

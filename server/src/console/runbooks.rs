@@ -22,6 +22,7 @@ pub(crate) const PAGES: &[(&str, &str)] = pages![
     "quoratectl.md",
     "releases.md",
     "security.md",
+    "standby.md",
     "troubleshooting.md",
     "undo.md",
 ];

@@ -125,6 +125,19 @@ tests:
           - labels: '{alertname="QuorateMemberLags", instance="bad"}'
             value: 1
 
+  - name: a standby lags
+    input_series:
+      - series: 'quorate_follower_lag_seconds{instance="bad", peer="c"}'
+        values: 45x30
+      - series: 'quorate_follower_lag_seconds{instance="good", peer="c"}'
+        values: 2x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuorateStandbyLags", instance="bad"}'
+            value: 1
+
   - name: a member steps aside
     input_series:
       - series: 'quorate_stepped_aside{instance="bad"}'

@@ -5,6 +5,7 @@ mod divergence;
 mod operator;
 mod recovery;
 mod resize;
+mod standby;
 mod upgrade;
 
 /// Keeps so little log that new and lagging members need a snapshot.

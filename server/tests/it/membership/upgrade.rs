@@ -14,6 +14,7 @@ use super::SHORT_LOG;
 use super::divergence::PERIODIC;
 use crate::ctl::purge::purge_now;
 use crate::support::cluster::Cluster;
+use crate::support::ctl::Ctl;
 use crate::support::workload::Workload;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -220,4 +221,37 @@ async fn upgraded_members_compare_hashes_without_disturbing_an_old_one() {
     restart(&mut cluster, &load, 2, Version::New).await;
     cluster.expect_equal_hashes(&[2, 1, 0]).await;
     load.verify(&cluster, &[0, 1, 2]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
+async fn a_demotion_waits_for_the_upgrade_and_leaves_a_rollback_possible() {
+    let mut cluster = Cluster::new(4, &[]);
+    for member in 0..3 {
+        start(&mut cluster, member, Version::Pinned);
+    }
+    start(&mut cluster, 3, Version::Old);
+    for member in 0..4 {
+        cluster.wait_for_health(member).await;
+    }
+    let load = Workload::with_retries(&cluster.addresses());
+    let ctl = Ctl::new(&cluster.addresses()[..1]);
+    ctl.rejects("--no-sync member demote m2", "upgrade m3")
+        .await;
+    cluster.shut_down(3).await;
+    load.wait_for_progress(&cluster).await;
+    ctl.ok("--no-sync member demote m2").await;
+
+    // One old member gets the joint entry from its leader, and the others find it in their logs.
+    for member in 0..3 {
+        cluster.kill(member);
+    }
+    for member in 0..4 {
+        start(&mut cluster, member, Version::Old);
+    }
+    for member in 0..4 {
+        cluster.wait_for_health(member).await;
+        assert_eq!(cluster.member_entry(member, 2).await["isLearner"], true);
+    }
+    load.verify(&cluster, &[0, 1, 2, 3]).await;
 }
