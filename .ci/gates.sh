@@ -430,6 +430,14 @@ gate_standby() {
     timeout 1200 server/tests/faults/standby.py "$quorate"
 }
 
+gate_encryption() {
+    need fscrypt fscrypt
+    need_mkfs
+    need_server
+    isolate
+    as_root timeout 300 unshare --mount server/tests/faults/encryption.py "$quorate"
+}
+
 gate_small_disks() {
     need_tests
     isolate

@@ -26,7 +26,7 @@ list_inputs() {
     dist | dist_full) list_files docs/kubernetes.md ;;
     follow) list_files docs/migrating-from-etcd.md ;;
     health) list_files docs/releases.md ;;
-    secure_cluster) list_files docs/security.md ;;
+    secure_cluster | encryption) list_files docs/security.md ;;
     standby) list_files docs/standby.md ;;
     recipes) list_files docs/recipes.md ;;
     released_tests) list_files .ci/released-failures.txt ;;
