@@ -61,6 +61,7 @@ release_server_gates=(
     certificate_chains
     cross_site
     http3
+    tracing
     encryption
 )
 

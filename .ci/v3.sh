@@ -279,6 +279,16 @@ gate_monitoring() {
     timeout 600 "$interop/prometheus/monitoring.py" "$quorate"
 }
 
+gate_tracing() {
+    local PATH=$PATH
+    cached etcd-sid from_debian sid etcd-server etcd-client
+    PATH=$tools/etcd-sid/usr/bin:$PATH
+    need_python 'oteltest==0.*'
+    need_server
+    isolate
+    timeout 600 "$interop/opentelemetry/tracing.py" "$quorate"
+}
+
 gate_certificate_chains() {
     local PATH=$PATH
     # Debian 13's etcd is built with an older Go, which ignores some violated name constraints.

@@ -49,7 +49,7 @@ RARE = {
 NOT_METRICS = {"grpc_code", "grpc_method", "grpc_service", "grpc_type", "quorate_backup"}
 # A member's metric goes into the first section whose pattern its name contains.
 SECTIONS = {
-    "Process": "^process_|_version$|_build_|^quorate_(log|memory)_|_certificate_",
+    "Process": "^process_|_version$|_build_|^quorate_(log|memory|trace)_|_certificate_",
     "Peers": "_peers?_|_peers$|_snapshot_send_|_follower_",
     "Storage": "_disk_|_wal_|_checkpoint|_table|_history_|_quota_|_live_|_db_|_backup_|_scrub_"
     "|_value_file",
@@ -99,6 +99,8 @@ def start_leader(program: Path) -> Member:
     run(*openssl.split(), "-out", certificate, "-keyout", key)
     flags = [
         "--metrics=extensive",
+        "--enable-distributed-tracing",
+        f"--distributed-tracing-address=127.0.0.1:{free_port()}",
         f"--audit-log-file={new_directory()}/{{name}}",
         f"--cert-file={certificate}",
         f"--key-file={key}",
