@@ -26,8 +26,9 @@ from_debian() {
     echo "deb $(debian_mirror) $suite main" >"$scratch/$suite.list"
     apt+=(-o "Dir::Etc::SourceList=$scratch/$suite.list" -o Dir::Etc::SourceParts=-)
     "${apt[@]}" update --error-on=any
-    for package in "${@:3}"; do
-        (cd "$state" && "${apt[@]}" download "$package/$suite")
+    local packages=("${@:3}")
+    (($# == 2)) || (cd "$state" && "${apt[@]}" download "${packages[@]/%//$suite}")
+    for package in "${packages[@]}"; do
         dpkg-deb --extract "$state/$package"_*.deb "$1"
     done
 }
@@ -131,14 +132,30 @@ gate_v3_clients() {
     timeout 600 "$interop/coredns/records.py" "$quorate"
 }
 
+# go_sources_from_debian DIRECTORY SUITE PACKAGE: unpacks a Go library with those that it needs.
+# The old protobuf is only an alternative, whose files would mix with those of the new one.
+go_sources_from_debian() {
+    local packages
+    from_debian "$1" "$2"
+    mapfile -t packages < <(apt-cache -o "Dir::State::Lists=$scratch/apt-$2/lists" \
+        -o "Dir::Cache=$scratch/apt-$2/cache" -o Dir::State::Status=/dev/null \
+        -o "Dir::Etc::SourceList=$scratch/$2.list" -o Dir::Etc::SourceParts=- \
+        depends --recurse --important "$3" |
+        grep -x 'golang-.*-dev' | grep -v protobuf-1-3)
+    from_debian "$1" "$2" "${packages[@]}"
+}
+
+# Debian 12's client has other import paths than the page, and its Go is too old for Debian 13's.
 gate_recipes() {
-    local PATH=$PATH
-    need_clientv3
+    local PATH=$tools/go-1.26/go/bin:$tools/go-1.26/bin:$PATH
+    export CGO_ENABLED=0 GO111MODULE=off GOFLAGS='' GOPATH=$tools/go-client-3.5/usr/share/gocode
+    cached go-1.26 from_conda go=1.26
+    cached go-client-3.5 go_sources_from_debian trixie golang-etcd-server-dev
     need_python 'ruff>=0.14,<0.15' 'mypy>=1.18,<2'
-    need_python_clients
+    need_python etcd3==0.12.0 'protobuf<3.21' 'tenacity<7'
     need_server
     isolate
-    timeout 600 "$interop/recipes/recipes.py" "$quorate"
+    timeout 1200 "$interop/recipes/recipes.py" "$quorate"
 }
 
 # client_trouble ARGUMENT...: QUORATE_TROUBLE_OPTIONS adds further arguments; see its `--help`.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Lints the code of docs/recipes.md, runs it while leaders are killed, and checks its promises.
+"""Lints the code of docs/recipes.md, runs it under faults, and checks its promises.
 
-Needs go, Debian's golang-etcd-server-dev, python-etcd3, ruff and mypy.
+Needs go with etcd's client 3.5 in GOPATH, python-etcd3, ruff and mypy.
 
 The programs in testdata/ use all recipes below /LANGUAGE/, and print JSON arrays:
 
@@ -10,25 +10,29 @@ The programs in testdata/ use all recipes below /LANGUAGE/, and print JSON array
 | config | /config/ has changed | Its keys |
 | counted | One of two lock holders adds 1 | New value, old version, result of commit, token |
 | elected | One of two candidates leads | Its token |
+| ended | That leader learns that its term may be over | Its token |
 | deposed | That leader writes after its term | The result of commit |
-| job | The consumer handles a job | Its number |
+| job | One of two consumers handles a job | Its number, token |
 """
 
+import itertools
 import json
+import os
 import re
 import shutil
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 from launcher import (
     Cluster,
+    Member,
     Process,
     argument_parser,
     b64,
-    build_go,
     equal,
     eventually,
     new_directory,
@@ -37,35 +41,40 @@ from launcher import (
 )
 
 HERE = Path(__file__).resolve().parent
-# Debian has the client of etcd 3.4.
-OLD_IMPORTS = {"etcd/client/v3": "etcd/clientv3", "etcd/api/v3": "etcd/etcdserver/api"}
+LEASE_SECONDS = 30
 
 
 def extract(language, separator):
+    """Returns the first program, and the recipes."""
     page = (HERE / "../../../../docs/recipes.md").read_text()
-    return separator.join(re.findall(rf"(?s)```{language}\n(.*?)```", page))
+    first, *rest = re.findall(rf"(?s)```{language}\n(.*?)```", page)
+    return first, separator.join(rest)
 
 
-def go_command():
-    directory = shutil.copytree(HERE / "testdata", new_directory() / "go")
-    source, code = directory / "recipes/recipes.go", extract("go", "\n")
-    source.parent.mkdir()
-    source.write_text(code)
-    equal(run("gofmt", "-d", source).stdout, "")
-    for new, old in OLD_IMPORTS.items():
-        code = code.replace(new, old)
-    source.write_text(code)
-    go = ["env", "GO111MODULE=off", "GOFLAGS=", "GOPATH=/usr/share/gocode", "go"]
-    subprocess.run([*go, "vet", ".", "./recipes"], cwd=directory, check=True)
-    return [build_go(directory)]
+def go_commands():
+    """For the first program, and for the one in testdata/."""
+    root = new_directory()
+    directory = shutil.copytree(HERE / "testdata", root / "src/example")
+    # In GOPATH, only a package with this file resolves the `v3` of an import path.
+    (directory / "go.mod").write_text("module example\n")
+    os.environ["GOPATH"] += f":{root}"
+    for package, code in zip(["first", "recipes"], extract("go", "\n"), strict=True):
+        (directory / package).mkdir()
+        (directory / package / "page.go").write_text(code)
+    equal(run("gofmt", "-d", directory).stdout, "")
+    for command in "vet . ./first ./recipes", "build -o bin/first ./first", "build -o bin/all":
+        subprocess.run(["go", *command.split()], cwd=directory, check=True)
+    return [directory / "bin/first"], [directory / "bin/all"]
 
 
-def python_command():
+def python_commands():
     directory = shutil.copytree(HERE / "testdata", new_directory() / "python")
-    (directory / "recipes.py").write_text(extract("python", "\n\n"))
+    files = ["first.py", "recipes.py"]
+    for name, code in zip(files, extract("python", "\n\n"), strict=True):
+        (directory / name).write_text(code)
     for linter in "ruff check", "mypy --strict --ignore-missing-imports":
-        subprocess.run([*linter.split(), "recipes.py"], cwd=directory, check=True)
-    return [sys.executable, directory / "main.py"]
+        subprocess.run([*linter.split(), *files], cwd=directory, check=True)
+    return [sys.executable, directory / "first.py"], [sys.executable, directory / "main.py"]
 
 
 class Program(Process):
@@ -93,12 +102,16 @@ class Program(Process):
     def check_reports(self):
         pairs = [(it["/config/a"], it["/config/b"]) for [it] in self.reports("config")]
         equal(pairs, sorted((a, a) for a, _ in pairs))
-        counts = self.reports("counted")
+        # A holder whose lease has ended is refused. It may report after its successor.
+        counts = sorted(it for it in self.reports("counted") if it[2])
         equal([it[:3] for it in counts], [[n + 1, n + 1, True] for n in range(len(counts))])
         for tokens in [it[3] for it in counts], [it[0] for it in self.reports("elected")]:
             equal(tokens, sorted(set(tokens)))
-        jobs = self.reports("job")
-        equal(jobs, [[str(n)] for n in range(len(jobs))])
+        # Each consumer continues in order, at most with the last job of the one before it.
+        jobs = sorted(self.reports("job"), key=lambda it: it[1])
+        for (before, its_token), (job, token) in itertools.pairwise([["-1", None], *jobs]):
+            is_repeated = job == before and token != its_token
+            assert int(job) == int(before) + 1 or is_repeated, (before, job, token)
 
 
 def configure(cluster, version):
@@ -109,59 +122,83 @@ def configure(cluster, version):
     return config, cluster.call("kv/txn", success=ops)["header"]["revision"]
 
 
-def kill_as_leader(cluster, member):
+def make_leader(cluster, member):
     member.wait_ready()
     target = member.call("maintenance/status")["header"]["member_id"]
     cluster.leader().call("maintenance/transfer-leadership", targetID=target)
     eventually("the transfer", member.is_leader)
-    member.stop()
-    for survivor in cluster.running():
-        survivor.wait_ready()
 
 
-def recipes(server):
-    commands = go_command(), python_command()
+def signal_all(processes, how):
+    for process in processes:
+        process.child.send_signal(how)
+
+
+def the_first_programs_print_the_greeting(server, go, python):
+    with Member(server, url="http://127.0.0.1:2379") as member:
+        member.wait_ready()
+        for command, _ in go, python:
+            equal(run(*command).stdout, "hello\n")
+
+
+def the_recipes_keep_their_promises(server, go, python):
     with Cluster(server) as cluster:
         config, _ = configure(cluster, 0)
-        with Program("go", commands[0], cluster) as go:
-            with Program("python", commands[1], cluster) as python:
-                exercise(cluster, [go, python], config)
+        with Program("go", go[1], cluster) as one, Program("python", python[1], cluster) as other:
+            programs = [one, other]
+            for program in programs:
+                program.await_progress(config)
+                program.await_reports("elected", 1)
+            fail_over(cluster, programs)
+            config = freeze_clients(cluster, programs)
+            depose_consumers(cluster, programs, config)
+            cut_off_clients(cluster, programs)
 
 
-def exercise(cluster, programs, config):
-    for program in programs:
-        program.await_progress(config)
-        program.await_reports("elected", 1)
+def fail_over(cluster, programs):
     services = [it.until("a service", lambda it=it: it.lease("service")) for it in programs]
-
     # Every member takes a turn, so each stream breaks, wherever it is connected.
     for version, member in enumerate(cluster.members, 1):
-        kill_as_leader(cluster, member)
+        make_leader(cluster, member)
+        member.stop()
+        for survivor in cluster.running():
+            survivor.wait_ready()
         config, _ = configure(cluster, version)
         member.start()
         for program in programs:
             program.await_progress(config)
         member.wait_ready()
+    for member in cluster.members:
+        make_leader(cluster, member)
+        signal_all([member], signal.SIGSTOP)
+        # A lease whose renewals still went to that member would expire meanwhile.
+        time.sleep(LEASE_SECONDS + 5)
+        for program in programs:
+            program.await_progress(config)
+        signal_all([member], signal.SIGCONT)
+        member.wait_ready()
     equal([it.lease("service") for it in programs], services)
-    equal([len(it.reports("elected")) for it in programs], [1, 1])
-
-    # The paused programs lose their connections and two leases, and miss a compacted revision.
     for program in programs:
-        program.child.send_signal(signal.SIGSTOP)
+        equal((len(program.reports("elected")), program.reports("ended")), (1, []))
+        assert all(is_applied for _, _, is_applied, _ in program.reports("counted"))
+        equal(len({token for _, token in program.reports("job")}), 1)
+
+
+def freeze_clients(cluster, programs):
+    """They lose their connections and leases, and miss a compacted revision."""
+    signal_all(programs, signal.SIGSTOP)
     cluster.stop()
     for member in cluster.members:
         member.start()
     for member in cluster.members:
         member.wait_ready()
-    for program in programs:
-        for key in "service", "leader":
-            cluster.call("lease/revoke", ID=program.lease(key))
+    for program, key in itertools.product(programs, ["service", "leader", "consumer"]):
+        eventually("the expiry", lambda it=program, key=key: not it.lease(key))
     (compacted, _), (config, revision) = configure(cluster, 4), configure(cluster, 5)
     cluster.call("kv/compaction", revision=revision)
     for member in cluster.members:
         member.wait_ready()
-    for program in programs:
-        program.child.send_signal(signal.SIGCONT)
+    signal_all(programs, signal.SIGCONT)
 
     for program in programs:
         program.await_progress(config)
@@ -169,9 +206,29 @@ def exercise(cluster, programs, config):
         program.until("a new registration", lambda it=program: it.lease("service"))
         program.await_reports("elected", 2)
         program.await_reports("deposed", 1)
-        equal(program.reports("deposed"), [[False]])
+        equal(program.reports("deposed")[0], [False])
+    return config
+
+
+def depose_consumers(cluster, programs, config):
+    for program in programs:
+        cluster.call("lease/revoke", ID=program.lease("consumer"))
+        program.await_reports("job", len(program.reports("job")) + 20)
+        program.await_progress(config)
         program.check_reports()
 
 
+def cut_off_clients(cluster, programs):
+    """Their last renewals are up to 2 s old, so the leases could end that much sooner."""
+    signal_all(cluster.members, signal.SIGSTOP)
+    eventually(
+        "leaders that give up in time",
+        lambda: all(it.reports("ended")[-1] == it.reports("elected")[-1] for it in programs),
+        LEASE_SECONDS - 2,
+    )
+
+
 if __name__ == "__main__":
-    run_cases("recipes", [recipes], argument_parser(__doc__).parse_args().server)
+    options = argument_parser(__doc__).parse_args()
+    cases = [the_first_programs_print_the_greeting, the_recipes_keep_their_promises]
+    run_cases("recipes", cases, options.server, go_commands(), python_commands())

@@ -11,15 +11,16 @@ import (
 	"sync/atomic"
 	"time"
 
-	"./recipes"
-	v3 "go.etcd.io/etcd/clientv3"
-	pb "go.etcd.io/etcd/etcdserver/etcdserverpb"
+	"example/recipes"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	v3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
 
-// lossy loses the response of every tenth transaction.
+// lossy loses the response of every tenth transaction, and refuses as many.
 type lossy struct {
 	pb.KVClient
 	count atomic.Int64
@@ -28,8 +29,12 @@ type lossy struct {
 func (l *lossy) Txn(ctx context.Context, in *pb.TxnRequest, options ...grpc.CallOption) (
 	*pb.TxnResponse, error,
 ) {
+	count := l.count.Add(1)
+	if count%10 == 5 {
+		return nil, rpctypes.ErrGRPCRequestTooManyRequests
+	}
 	response, err := l.KVClient.Txn(ctx, in, options...)
-	if l.count.Add(1)%10 == 0 {
+	if count%10 == 0 {
 		return nil, status.Error(codes.Unavailable, "the response was lost")
 	}
 	return response, err
@@ -49,7 +54,7 @@ func must[T any](result T, err error) T {
 func main() {
 	ctx, store := context.Background(), must(recipes.Connect(os.Args[1:]...))
 	store.KV = v3.NewKVFromKVClient(&lossy{KVClient: v3.RetryKVClient(store.Client)}, store.Client)
-	count := func(ctx context.Context, token int64) error {
+	count := func(_ context.Context, token int64) error {
 		counter := must(store.Get(ctx, "/go/counter")).Kvs[0]
 		next := must(strconv.Atoi(string(counter.Value))) + 1
 		time.Sleep(50 * time.Millisecond)
@@ -61,23 +66,25 @@ func main() {
 	lead := func(term context.Context, token int64) error {
 		report("elected", token)
 		<-term.Done()
+		report("ended", token)
 		put := v3.OpPut("/go/stale", "")
 		report("deposed", must(store.Commit(ctx, recipes.Holds("/go/leader", token), put)))
 		return nil
 	}
+	// It ignores the end of its term, so that only the guard stops it.
+	consume := func(_ context.Context, token int64) error {
+		handle := func(job string) error { report("job", job, token); return nil }
+		return store.Consume(ctx, "/go/queue/", recipes.Holds("/go/consumer", token), handle)
+	}
 	for _, name := range []string{"a", "b"} {
-		go func(name string) { log.Panic(store.Campaign(ctx, "/go/leader", name, lead)) }(name)
-		go func(name string) {
-			for {
-				must(0, store.WithLock(ctx, "/go/lock", name, count))
-			}
-		}(name)
+		name := name
+		go func() { log.Panic(store.Campaign(ctx, "/go/leader", name, lead)) }()
+		go func() { log.Panic(store.Campaign(ctx, "/go/consumer", name, consume)) }()
+		go func() { log.Panic(store.Campaign(ctx, "/go/lock", name, count)) }()
 	}
 	show := func(values map[string]string) { report("config", values) }
-	handle := func(job string) error { report("job", job); return nil }
 	go func() { log.Panic(store.Follow(ctx, "/config/", show)) }()
 	go func() { log.Panic(store.Register(ctx, "/go/service", "10.0.0.1:80")) }()
-	go func() { log.Panic(store.Consume(ctx, "/go/queue/", handle)) }()
 	for job := 0; ; job++ {
 		must(0, store.Enqueue(ctx, "/go/queue/", strconv.Itoa(-job), strconv.Itoa(job)))
 		time.Sleep(50 * time.Millisecond)

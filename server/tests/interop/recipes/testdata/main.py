@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 
+import grpc
 import recipes
 from etcd3.exceptions import ConnectionFailedError
 from etcd3.transactions import Put
@@ -15,9 +16,20 @@ client = recipes.connect(*sys.argv[1:])
 transaction, transactions = client.transaction, itertools.count(1)
 
 
+class Busy(grpc.RpcError):
+    def code(self):
+        return grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    def details(self):
+        return "etcdserver: too many requests"
+
+
 def lossy(*arguments):
+    number = next(transactions)
+    if number % 10 == 5:
+        raise Busy
     response = transaction(*arguments)
-    if next(transactions) % 10 == 0:
+    if number % 10 == 0:
         raise ConnectionFailedError
     return response
 
@@ -26,19 +38,18 @@ def report(*fields):
     os.write(1, json.dumps(fields).encode() + b"\n")
 
 
-def count(name):
-    while True:
-        with recipes.with_lock(client, "/python/lock", name) as (token, _):
-            value, counter = recipes.retry(lambda: client.get("/python/counter"))
-            time.sleep(0.05)
-            put = Put("/python/counter", str(int(value) + 1))
-            is_applied = recipes.commit(client, recipes.holds("/python/lock", token), put)
-            report("counted", int(value) + 1, counter.version, is_applied, token)
+def count(token, _ended):
+    value, counter = recipes.retry(lambda: client.get("/python/counter"))
+    time.sleep(0.05)
+    put = Put("/python/counter", str(int(value) + 1))
+    is_applied = recipes.commit(client, recipes.holds("/python/lock", token), put)
+    report("counted", int(value) + 1, counter.version, is_applied, token)
 
 
 def lead(token, ended):
     report("elected", token)
     ended.wait()
+    report("ended", token)
     put = Put("/python/stale", "")
     report("deposed", recipes.commit(client, recipes.holds("/python/leader", token), put))
 
@@ -48,9 +59,9 @@ def follow():
         report("config", {key.decode(): value.decode() for key, value in values.items()})
 
 
-def consume():
-    for job in recipes.consume(client, "/python/queue/"):
-        report("job", job.decode())
+def consume(token, _ended):
+    for job in recipes.consume(client, "/python/queue/", recipes.holds("/python/consumer", token)):
+        report("job", job.decode(), token)
 
 
 def spawn(function, *arguments):
@@ -65,10 +76,10 @@ def exit_on(failure):
 client.transaction, threading.excepthook = lossy, exit_on
 for name in "ab":
     spawn(recipes.campaign, client, "/python/leader", name, lead)
-    spawn(count, name)
+    spawn(recipes.campaign, client, "/python/consumer", name, consume)
+    spawn(recipes.campaign, client, "/python/lock", name, count)
 spawn(follow)
 spawn(recipes.register, client, "/python/service", "10.0.0.1:80")
-spawn(consume)
 for job in itertools.count():
     recipes.enqueue(client, "/python/queue/", str(-job), str(job))
     time.sleep(0.05)
