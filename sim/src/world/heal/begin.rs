@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::probe::ProbePhase;
 use super::{Choice, Cluster, Heal, Stage};
 use crate::env::network::Direction;
 use crate::rng::Draw;
@@ -21,7 +22,7 @@ impl Heal {
             excluded: Vec::new(),
             has_converged: false,
             idle_baseline: None,
-            probes_done: 0,
+            probe_phase: ProbePhase::LeaderWrite,
             probe_latency: Duration::ZERO,
             slow_writer: None,
             scenario: None,

@@ -28,7 +28,7 @@ use std::time::Duration;
 use quorate_core::Term;
 
 use self::full_disk::{FullDisk, Served};
-use self::probe::PROBES;
+use self::probe::ProbePhase;
 use self::scenario::Scenario;
 use self::shutdown::check_shutdown;
 use self::slow_link::SlowLink;
@@ -62,7 +62,7 @@ pub struct Heal {
     excluded: Vec<(usize, u64, Term)>,
     has_converged: bool,
     idle_baseline: Option<IdleBaseline>,
-    probes_done: u64,
+    probe_phase: ProbePhase,
     /// The latency of the last probe, in the stage `CheckLatency`.
     probe_latency: Duration,
     /// The member whose next WAL write is slow, though shorter than an election timeout.
@@ -328,7 +328,7 @@ impl Heal {
 
     fn run_probes(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let waited = self.waited(cluster);
-        if self.probes_done == PROBES {
+        if self.probe_phase == ProbePhase::Done {
             self.enter_stage(cluster, Stage::Observe);
             return cluster.open_competing_watches(self.healthy[0]);
         }

@@ -10,8 +10,28 @@ use crate::check::linearizability::Invocation;
 use crate::env::clock::Time;
 use crate::make;
 
-/// The number of probes: a write and a read at the leader, then a write and two reads at followers.
-pub(super) const PROBES: u64 = 5;
+/// The probe that must get a response next. Failures report its position in this list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ProbePhase {
+    LeaderWrite,
+    LeaderRead,
+    FollowerWrite,
+    FollowerRead,
+    FollowerLocalRead,
+    Done,
+}
+
+impl ProbePhase {
+    const fn next(self) -> Self {
+        match self {
+            Self::LeaderWrite => Self::LeaderRead,
+            Self::LeaderRead => Self::FollowerWrite,
+            Self::FollowerWrite => Self::FollowerRead,
+            Self::FollowerRead => Self::FollowerLocalRead,
+            Self::FollowerLocalRead | Self::Done => Self::Done,
+        }
+    }
+}
 
 pub(super) fn probe_key() -> Path {
     Path::root().child(b"_probe")
@@ -25,7 +45,7 @@ impl Heal {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others count no probes")]
     pub(in crate::world) fn on_probe_response(&mut self, now: Time, is_read: bool) {
         match &mut self.stage {
-            Stage::Probe | Stage::CheckLatency => self.probes_done += 1,
+            Stage::Probe | Stage::CheckLatency => self.probe_phase = self.probe_phase.next(),
             Stage::SlowLink(link) => link.writes_done += 1,
             Stage::FullDisk(FullDisk { served, .. })
             | Stage::FollowersFull(_, served)
@@ -46,19 +66,18 @@ impl Heal {
             .iter()
             .copied()
             .filter(|&node_index| node_index != leader);
-        let other = others.cycle().nth(usize::from(self.probes_done == 2));
-        let node_index = match self.probes_done {
-            0 | 1 => leader,
-            _ => other.unwrap_or(leader),
-        };
+        let follower = |position: usize| others.cycle().nth(position).unwrap_or(leader);
         // A member that has reached this v2 index must serve the local read without waiting.
         let at_least = cluster.clients[cluster.ctx.probe_client()].memory.revision;
-        let invocation = match self.probes_done {
-            0 => cluster.unique_write(cluster.ctx.probe_client()),
+        let linearizable = || read(probe_key(), Consistency::Linearizable);
+        let local = || read(probe_key(), Consistency::Local { at_least });
+        let (invocation, node_index) = match self.probe_phase {
+            ProbePhase::LeaderWrite => (cluster.unique_write(cluster.ctx.probe_client()), leader),
+            ProbePhase::LeaderRead => (linearizable(), leader),
             // Keep a TTL alive while the healthy majority is observed.
-            2 => cluster.long_ttl_write(),
-            4 => read(probe_key(), Consistency::Local { at_least }),
-            _ => read(probe_key(), Consistency::Linearizable),
+            ProbePhase::FollowerWrite => (cluster.long_ttl_write(), follower(1)),
+            ProbePhase::FollowerRead | ProbePhase::Done => (linearizable(), follower(0)),
+            ProbePhase::FollowerLocalRead => (local(), follower(0)),
         };
         cluster.send_probe(invocation, node_index);
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_core::Term;
 use quorate_core::replica::Input;
 
-use super::probe::PROBES;
+use super::probe::ProbePhase;
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::Verdict;
 use crate::check::liveness::{self, Leader};
@@ -27,7 +27,7 @@ impl Heal {
             return self.run_final_checks(cluster);
         };
         self.enter_stage(cluster, Stage::CheckLatency);
-        self.probes_done = 0;
+        self.probe_phase = ProbePhase::LeaderWrite;
         self.send_next_probe(cluster, leader);
         Ok(())
     }
@@ -41,9 +41,9 @@ impl Heal {
         } else {
             self.probe_latency
         };
-        liveness::check_idle_latency(self.probes_done, probe_latency, LATENCY_MAX)?;
+        liveness::check_idle_latency(self.probe_phase as u64, probe_latency, LATENCY_MAX)?;
         match leader {
-            Some((_, leader)) if self.probes_done < PROBES => {
+            Some((_, leader)) if self.probe_phase != ProbePhase::Done => {
                 self.since = cluster.ctx.now;
                 self.send_next_probe(cluster, leader);
                 Ok(())

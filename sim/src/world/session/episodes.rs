@@ -45,6 +45,31 @@ pub(crate) enum Action {
     Observe,
 }
 
+/// The lease ID with which a client contends for a lock.
+#[derive(Clone, Copy, Debug)]
+enum LockLease {
+    Fresh,
+    Negative,
+    Recent,
+    LastHolder,
+    Unspecified,
+}
+
+impl LockLease {
+    fn draw(draw: &mut Draw) -> Self {
+        let cases = [
+            (Self::Fresh, 12),
+            (Self::Negative, 1),
+            (Self::Recent, 4),
+            (Self::LastHolder, 4),
+            (Self::Unspecified, 1),
+        ];
+        let weights = cases.map(|(_, weight)| weight);
+        let (case, _) = cases[draw.weighted(&weights)];
+        case
+    }
+}
+
 /// The column of `WEIGHTS` for episodes about locks.
 pub(super) const LOCKS: usize = 2;
 
@@ -194,12 +219,12 @@ impl Tasks<'_> {
             }
             Action::Contend => {
                 let fresh = FIRST_LOCK_LEASE + memory.lock_leases.len() as i64;
-                let lease = match draw.weighted(&[12, 1, 4, 4, 1]) {
-                    0 => fresh,
-                    1 => -fresh,
-                    2 => recent(&memory.lock_leases, draw).unwrap_or(fresh),
-                    3 => memory.tickets.last().map_or(fresh, |held| held.lease),
-                    _ => 0,
+                let lease = match LockLease::draw(draw) {
+                    LockLease::Fresh => fresh,
+                    LockLease::Negative => -fresh,
+                    LockLease::Recent => recent(&memory.lock_leases, draw).unwrap_or(fresh),
+                    LockLease::LastHolder => memory.tickets.last().map_or(fresh, |held| held.lease),
+                    LockLease::Unspecified => 0,
                 };
                 // A hint at the contender just ahead. If it is wrong, it must only cost a read.
                 let earlier = memory.lock_leases.last().copied().filter(|_| fresh % 3 > 0);
