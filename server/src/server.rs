@@ -211,9 +211,9 @@ impl Server {
                 let cluster = &mut options.cluster;
                 cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
             } else if !is_initialized {
-                match initial_members(&options).await? {
-                    Some(cluster) => options.cluster = cluster,
-                    None => return Self::proxy(&options, serving, &router, &tls).await,
+                match decide_start(&options).await? {
+                    Start::Member(cluster) => options.cluster = *cluster,
+                    Start::Proxy => return Self::proxy(&options, serving, &router, &tls).await,
                 }
             }
         }
@@ -538,27 +538,34 @@ fn bind_peer_listeners(
     Ok((listeners, router, deferred))
 }
 
-async fn initial_members(options: &Options) -> Result<Option<Cluster>, BootstrapError> {
+/// How a process with an uninitialized data directory starts.
+enum Start {
+    /// As a member of this cluster, whose initial members have been found.
+    Member(Box<Cluster>),
+    Proxy,
+}
+
+async fn decide_start(options: &Options) -> Result<Start, BootstrapError> {
     let cluster = &options.cluster;
     if options.proxy.is_wanted {
         if !proxy::saved_members_path(&options.data_dir).exists() {
             bootstrap::check_token(cluster).await?;
         }
-        return Ok(None);
+        return Ok(Start::Proxy);
     }
     let falls_back_to_proxy = falls_back_to_proxy(cluster);
     if falls_back_to_proxy && proxy::saved_members_path(&options.data_dir).exists() {
         info!("starting as a proxy: discovery found the cluster full on an earlier start");
-        return Ok(None);
+        return Ok(Start::Proxy);
     }
     match bootstrap::initial_members(cluster, &runtime_options(options)).await {
         Err(BootstrapError::Discovery(full @ DiscoveryError::Full { .. }))
             if falls_back_to_proxy =>
         {
             warn!("{full} and --data-dir; falling back to proxy mode");
-            Ok(None)
+            Ok(Start::Proxy)
         }
-        found => found.map(Some),
+        found => found.map(Box::new).map(Start::Member),
     }
 }
 

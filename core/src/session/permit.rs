@@ -114,6 +114,15 @@ impl Permit {
         self.user.as_deref()
     }
 
+    /// Whether a v3 request is root's, or authentication is off.
+    ///
+    /// Do not use this for a v2 request. Its permit names no user, so the result is always true;
+    /// [`Permit::kinds`] has its restrictions.
+    #[must_use]
+    pub const fn is_unrestricted(&self) -> bool {
+        self.user.is_none()
+    }
+
     /// The kinds of node that a v2 request may find at its path.
     #[must_use]
     pub const fn kinds(&self) -> NodeKinds {

@@ -45,8 +45,7 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let (mut query, from) = parse_query(head)?;
     let (authorizer, keys) = (app.authorizer(head), query.keys.clone());
     let permit = authorizer.admit_any(Need::Range(&keys)).await?;
-    // A permit names no user if it is root's, or if authentication is off.
-    let is_root = permit.user().is_none();
+    let is_root = permit.is_unrestricted();
     query.bytes_max = match Record::of(head).is_none_or(|it| it.budget().is_plentiful()) {
         true => PAGE_BYTES,
         false => SCARCE_PAGE_BYTES,

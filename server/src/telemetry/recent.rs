@@ -50,7 +50,8 @@ impl<S: Subscriber> Layer<S> for ErrorRecorder {
             };
         });
         ERROR_COUNT.inc();
-        let (mut errors, statement) = (lock(&ERRORS), event.metadata().name());
+        let statement = event.metadata().name();
+        let mut errors = lock(&ERRORS);
         errors.retain(|_, (time, _)| time.elapsed() < WINDOW);
         let error = LoggedError {
             text: shorten(&(message + &fields)).to_owned(),

@@ -166,7 +166,7 @@ impl OpenFile {
             disk.sync_directory(tables)?;
         }
         let number = values.next_file();
-        let path = (values.directory).join(file::name(number) + file::UNFINISHED);
+        let path = values.directory.join(file::name(number) + file::UNFINISHED);
         Ok(Self {
             number,
             disk: disk.clone(),

@@ -33,6 +33,13 @@ pub(super) struct Ticket<'a> {
     renewed: Cell<Instant>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Renewal {
+    Kept,
+    /// The key was deleted or has expired.
+    Lost,
+}
+
 impl<'a> Ticket<'a> {
     pub(super) async fn join(queue: &'a Queue, value: &[u8], ttl: Duration) -> Result<Self> {
         let renewed = Cell::new(Instant::now());
@@ -50,7 +57,7 @@ impl<'a> Ticket<'a> {
         let renewals = async {
             loop {
                 sleep_until(self.renewal_due()).await;
-                if !self.renew().await? {
+                if self.renew().await? == Renewal::Lost {
                     return Ok(false);
                 }
             }
@@ -67,7 +74,7 @@ impl<'a> Ticket<'a> {
             }
             // One more renewal proves that the key has not expired. A slow one is repeated, so that
             // the command starts with at least half of the TTL.
-            while self.renew().await? {
+            while self.renew().await? == Renewal::Kept {
                 if self.renewed.get().elapsed() < self.ttl / 2 {
                     return Ok(true);
                 }
@@ -95,8 +102,8 @@ impl<'a> Ticket<'a> {
             loop {
                 sleep_until(self.renewal_due()).await;
                 match timeout_at(self.renewed.get() + self.ttl * 3 / 4, self.renew()).await {
-                    Ok(Ok(true)) => {}
-                    Ok(Ok(false)) => return Error::new(GONE),
+                    Ok(Ok(Renewal::Kept)) => {}
+                    Ok(Ok(Renewal::Lost)) => return Error::new(GONE),
                     Ok(Err(error)) => return error,
                     Err(_) => return Error::new("the cluster did not confirm a renewal in time"),
                 }
@@ -140,15 +147,16 @@ impl<'a> Ticket<'a> {
         self.renewed.get() + self.ttl / 4
     }
 
-    /// Resets the TTL, and returns false if it has run out. Waits out outages.
-    async fn renew(&self) -> Result<bool> {
+    /// Resets the TTL. Waits out outages.
+    async fn renew(&self) -> Result<Renewal> {
         retry_transient(async || {
             let sent = Instant::now();
             let is_alive = self.queue.renew(&self.contender, self.ttl).await?;
-            if is_alive {
-                self.renewed.set(sent.max(self.renewed.get()));
+            if !is_alive {
+                return Ok(Renewal::Lost);
             }
-            Ok(is_alive)
+            self.renewed.set(sent.max(self.renewed.get()));
+            Ok(Renewal::Kept)
         })
         .await
     }
