@@ -134,6 +134,7 @@ pub struct Replica {
     withdrawal: withdrawal::Withdrawal,
     received_snapshot: Option<Box<Store>>,
     checkpointed: LogId,
+    /// The index below which the driver was last told to trim the WAL.
     trimmed: Index,
     /// The latest cluster time reported in a header, so that remaining TTLs do not rise while the
     /// leader stays the same.
@@ -287,6 +288,7 @@ impl Replica {
     fn dispatch(&mut self, now: Instant, input: Input) {
         match input {
             Input::Deadline => {
+                // `poll_output` fires the timers.
                 self.begin_step();
                 self.raft.resume_delivery();
                 let had_backlog = self.store.has_backlog();

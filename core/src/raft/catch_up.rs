@@ -37,6 +37,7 @@ impl Raft {
         Some(self.take_write_slot(now, spacing)).filter(|&due| due > now)
     }
 
+    /// Whether a forwarded write may be proposed now. Its sender retries after a refusal.
     pub(super) fn admit_forwarded(
         &mut self,
         now: Instant,

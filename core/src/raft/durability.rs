@@ -21,10 +21,12 @@ use crate::time::Instant;
 pub(super) struct Durability {
     issued: WriteSeq,
     in_flight: Option<InFlight>,
+    /// The term and vote on disk.
     hard_state: HardState,
     persisted: Index,
     /// A snapshot that replaced the log in memory, and whose write has not been issued yet.
     install: Option<LogId>,
+    /// Whether the last write was a seal, or there has been none.
     sealed: bool,
     messages: VecDeque<HeldMessage>,
 }
@@ -37,6 +39,7 @@ type HeldMessage = (NodeId, Term, MessageBody);
 struct InFlight {
     seq: WriteSeq,
     hard_state: HardState,
+    /// The value that `persisted` takes when this write completes.
     through: Index,
     is_seal: bool,
     since: Instant,

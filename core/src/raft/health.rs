@@ -15,6 +15,7 @@ use crate::time::{Duration, Instant};
 pub(super) struct Health {
     tracked_since: Instant,
     last_response: Option<Instant>,
+    /// Whether it has responded since [`Raft::begin_health_check`].
     passed_check: bool,
     pub(super) disk_full: bool,
     /// The leader priority that the peer has announced, while it is ready to take over.
@@ -73,6 +74,7 @@ impl Health {
 }
 
 impl Raft {
+    /// `None` unless this member leads and replicates to `peer`.
     pub(crate) fn member_progress(&self, now: Instant, peer: NodeId) -> Option<MemberProgress> {
         let progress = self.progress(peer)?;
         let (health, timeout) = (&progress.health, self.config.election_timeout);

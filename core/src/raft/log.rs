@@ -138,6 +138,7 @@ impl Log {
         self.start
     }
 
+    /// The first index in memory, or the next index if the log is empty.
     pub(super) fn first(&self) -> Index {
         self.start.index.next()
     }

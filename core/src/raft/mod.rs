@@ -210,6 +210,7 @@ pub struct Raft {
     last_ttl: Index,
 
     committed: Index,
+    /// The last index emitted in a [`RaftOutput::Commit`] and not taken back.
     delivered: Index,
     /// Committed entries are withheld, because the caller is not ready to apply the next one.
     delivery_paused: bool,
@@ -236,6 +237,7 @@ pub struct Raft {
     allowance: Allowance,
     /// The member is shutting down and must not lead.
     stopping: bool,
+    /// The member is shutting down and accepts no more entries, even as a follower.
     closed: bool,
     seal_due: bool,
     /// The commit index at which leadership was lost, until `LostLeadership` is emitted.
@@ -465,6 +467,7 @@ impl Raft {
         self.message(to, self.hard_state.term, body)
     }
 
+    /// `None` until a term is on disk.
     pub(crate) fn message_in_durable_term(&self, to: NodeId, body: MessageBody) -> Option<Message> {
         let term = self.durability.term();
         (term > Term::ZERO).then(|| self.message(to, term, body))

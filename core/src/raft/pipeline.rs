@@ -29,8 +29,11 @@ const STALLED_DEPTH_FACTOR: usize = 8;
 /// The limits on overlapping messages to one peer. They affect speed, never safety.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Window {
+    /// The most messages in flight.
     pub(crate) depth: usize,
+    /// No further batch joins those in flight once they have this many bytes.
     pub(crate) bytes: usize,
+    /// The mean time between two messages.
     pub(crate) gap: Duration,
 }
 
@@ -68,6 +71,7 @@ impl Window {
 /// `next` lies in the past is a saved token, and each message moves `next` forward by one gap.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pace {
+    /// When the next message may start, if others are in flight.
     pub(crate) next: Instant,
 }
 

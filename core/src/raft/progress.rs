@@ -53,10 +53,14 @@ pub(super) struct Progress {
     /// Whether a new read round is a reason to send it a message. Every message carries the round.
     pub(super) is_asked_for_reads: bool,
     sent_committed: Index,
+    /// An append is due even if there are no entries to send.
     append_due: bool,
+    /// The heartbeat timer has fired, and no append or `Heartbeat` has been sent since.
     heartbeat_due: bool,
     sent_quorum_full: bool,
+    /// The start of the leader's log in the last `Heartbeat`.
     sent_trimmed: Index,
+    /// The last index that the leader has reported to this peer as synced on the leader's disk.
     sent_synced: Index,
     /// The end of the batch sent with the current probe.
     probed: Index,
@@ -82,9 +86,11 @@ enum Sending {
     /// Not yet requested, or the last attempt failed. The peer's next rejection triggers a request.
     Due,
     Requested,
+    /// In transit, with this last index.
     Through(Index),
 }
 
+/// The batch `(previous, through]`, not yet acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct InFlight {
     previous: Index,
@@ -94,6 +100,7 @@ struct InFlight {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
+    /// Entries from `next` on, as many as fit; possibly none.
     Entries,
     /// No entries: it serves as a heartbeat, or announces a read round or commit index.
     Empty,

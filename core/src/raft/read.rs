@@ -22,6 +22,7 @@ const ROUND_PATIENCE: Duration = Duration::from_millis(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadOrigin {
     Own(RequestId),
+    /// A peer, with the nonce of its request.
     Peer(NodeId, u64),
 }
 
@@ -33,6 +34,7 @@ pub(super) struct Reads {
     waiting: Vec<ReadOrigin>,
     /// The unconfirmed rounds, oldest first. The last one has the number `round`.
     in_flight: VecDeque<Round>,
+    /// The number of the latest round, or 0 before the first.
     round: u64,
 }
 

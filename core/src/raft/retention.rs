@@ -18,6 +18,7 @@ pub(super) struct Trimming {
     pub(super) checkpointed_below: Index,
     /// The entries below this index were purged, so they are not kept for peers.
     purged_below: Index,
+    /// The size of the state in the latest snapshot that was sent.
     snapshot_bytes: usize,
     snapshot_bytes_min: usize,
     store_bytes: usize,

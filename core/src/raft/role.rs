@@ -25,6 +25,7 @@ pub(super) enum RoleState {
 pub(super) struct Following {
     pub(super) leader: NodeId,
     pub(super) last_contact: Instant,
+    /// The highest commit index that the leader has reported.
     pub(super) committed: Index,
     pub(super) announced: Index,
     /// The log is known to match the leader's through this index, so it is never truncated below
@@ -42,6 +43,7 @@ pub(super) struct Following {
     pub(super) quorum_full_until: Option<Instant>,
     /// The leader has asked for the log to be written through this index even if the disk is full.
     pub(super) drain: Index,
+    /// The leader has trimmed its log through this index.
     pub(super) trimmed: Index,
     /// Set while this member's disk is full and it is behind the leader: its own commit index, and
     /// since when that has not moved.
@@ -53,11 +55,14 @@ pub(super) enum PendingReply {
     /// The logs match. The acknowledged index is determined when the reply is sent.
     Matched,
     Conflict {
+        /// The previous index of the rejected append.
         refused: Index,
+        /// The last entry at which the logs may match.
         hint: LogId,
     },
 }
 
+/// Whether each voter that has replied granted its vote.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tally(BTreeMap<NodeId, bool>);
 
@@ -78,6 +83,7 @@ pub(super) struct Leadership {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
     pub(super) to: NodeId,
+    /// Whether `TimeoutNow` was sent to the target.
     pub(super) is_notified: bool,
 }
 

@@ -25,6 +25,7 @@ use crate::raft::role::RoleState;
 use crate::raft::{Message, MessageBody, Raft};
 use crate::time::Instant;
 
+/// What a peer has shown to be on its disk since this process started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerDurability {
     term: Term,
@@ -101,6 +102,7 @@ impl Raft {
         }
     }
 
+    /// `None` if this process has not heard from `peer`.
     pub(crate) fn reminder(&mut self, peer: NodeId) -> Option<Reminder> {
         self.record_peer_log(peer);
         let witnessed = self.witnessed.get(&peer)?;

@@ -18,6 +18,7 @@ const COUNTED_FAILURES_MAX: u32 = 6;
 /// bytes were applied since the last one began, or the oldest unsaved change is too old.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
+    /// The configured number of applied bytes that makes a checkpoint due.
     base_bytes: usize,
     /// The same threshold, scaled to the store's current size.
     scaled_bytes: usize,
@@ -25,7 +26,9 @@ pub(super) struct Schedule {
     planned_bytes: usize,
     interval: Duration,
     in_flight: Option<InFlight>,
+    /// The applied bytes that no finished or running checkpoint covers.
     bytes: usize,
+    /// The time of the oldest change that no such checkpoint covers, if there is one.
     changed_at: Option<Instant>,
     not_before: Instant,
     failures: u32,

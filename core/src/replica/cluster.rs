@@ -260,6 +260,7 @@ impl Replica {
         must_query.then_some(self.cluster.next_query)
     }
 
+    /// Asks all peers whether this member was removed, if that is due. Returns whether it asked.
     pub(super) fn query_removal(&mut self, now: Instant) -> bool {
         if self.removal_query_deadline().is_none_or(|due| due > now) {
             return false;

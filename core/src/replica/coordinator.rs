@@ -38,6 +38,7 @@ struct Queued {
     origin: Option<(NodeId, u64)>,
     change: MembershipChange,
     received: Instant,
+    /// When the health check for this request began. `None` until it does.
     checking_since: Option<Instant>,
 }
 

@@ -52,12 +52,14 @@ pub(super) fn tick_interval(config: &Config) -> Duration {
 #[derive(Clone, Debug)]
 pub(super) struct Expiry {
     interval: Duration,
+    /// How long after the last stamp an entry is appended only to advance cluster time.
     tick_interval: Duration,
     /// The most nodes that one entry expires. An entry that expires this many is a *full batch*.
     limit_max: u32,
     /// The last proposed entry. It is in flight while it is in the log and not yet applied.
     proposed: Option<LogId>,
     not_before: Instant,
+    /// Whether the last entry was a full batch.
     was_full: bool,
     slack: Duration,
     /// Maps a deadline, rounded down to the interval, to the time before which neither it nor any

@@ -44,7 +44,9 @@ pub(super) struct Forwards {
     /// member.
     awaited: BTreeMap<RequestKey, BTreeSet<RequestId>>,
     bytes: usize,
+    /// The term and leader to which writes were last sent.
     leader: Option<(Term, NodeId)>,
+    /// The minimum wait for a response before a write is resent to the same leader.
     timeout: Duration,
     pub(super) bytes_per_timeout: usize,
 }

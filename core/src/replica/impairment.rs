@@ -97,16 +97,21 @@ impl fmt::Display for Impairment {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fitness {
     current: Option<Impairment>,
+    /// Since when this member has been impaired, even if the cause has changed.
     impaired_since: Option<Instant>,
     /// The last [`Failover`] class whose clients are sent away. So are those of the earlier ones.
     sent_away: Option<Failover>,
+    /// When the next class is sent away.
     escalation: Option<Instant>,
     /// A commit index that this member has not stored yet, and when it learned of it.
     target: Option<(Index, Instant)>,
     is_behind: bool,
     is_corrupt: bool,
+    /// When the wait for a leader ends.
     leader_expected: Option<Instant>,
+    /// Whether `leader_expected` is still in the future.
     awaits_leader: bool,
+    /// When each peer last showed that it has no leader either.
     leaderless: BTreeMap<NodeId, Instant>,
     down: BTreeSet<NodeId>,
 }
@@ -200,6 +205,7 @@ impl Replica {
         self.assess_fitness(now);
     }
 
+    /// The length of one unit; see [`TIMEOUT_MIN`].
     fn timeout(&self) -> Duration {
         self.config.election_timeout.max(TIMEOUT_MIN)
     }

@@ -36,6 +36,7 @@ impl Leases {
         }
     }
 
+    /// How many keepalives the request counts as in the limits.
     fn weight(&self) -> usize {
         self.ids().len().max(1)
     }
@@ -55,9 +56,11 @@ pub(super) struct Keepalives {
     /// A batch is proposed under the ID of its first request.
     batches: BTreeMap<RequestId, Batch>,
     proposed: BTreeMap<RequestId, Leases>,
+    /// The total weight of `waiting` and `proposed`.
     count: usize,
     /// When the next batch may be proposed, if one is still in flight.
     not_before: Instant,
+    /// When to look for overdue batches, if there are any batches.
     check_at: Option<Instant>,
 }
 

@@ -128,6 +128,7 @@ impl Replica {
         true
     }
 
+    /// Requests a read index for the waiting reads, and returns whether a request was due.
     pub(super) fn request_read_index(&mut self, now: Instant) -> bool {
         let Some(leader) = self.leader_for_requests() else {
             return false;

@@ -47,6 +47,8 @@ impl MemberRequests {
         self.open.values().map(|open| open.retry_at).min()
     }
 
+    /// Abandons a request, and returns whether a leader may have received it. `None` if it is not
+    /// open.
     pub(super) fn cancel(&mut self, request: RequestId) -> Option<bool> {
         Some(self.open.remove(&request)?.sent_to.is_some())
     }

@@ -66,6 +66,7 @@ impl Outages {
         self.tick.saturating_add(self.tick / 2)
     }
 
+    /// Records that this member applied an entry of an earlier term.
     pub(super) const fn on_replayed(&mut self, now: Instant, has_ttls: bool) {
         if has_ttls && matches!(self.last_applied, LastApplied::Irrelevant) {
             self.last_applied = LastApplied::Before(now);

@@ -197,6 +197,7 @@ impl Replica {
         !self.stopping && !self.has_withdrawn() && self.may_create_files()
     }
 
+    /// Whether the WAL will receive no further entries through `index`.
     fn is_logged(&self, index: Index) -> bool {
         self.raft.persisted_index() >= index && !self.raft.is_installing()
     }

@@ -28,6 +28,7 @@ pub(super) struct Rounds {
     sent_to: Option<(Term, NodeId)>,
     term: Term,
     pub(super) confirmed_in: Term,
+    /// When to resend the latest request.
     due: Instant,
     pace: Pace,
     timeout: Duration,
@@ -59,6 +60,7 @@ impl Rounds {
         self.waiting.insert(request, read);
     }
 
+    /// Records the leader's term, and returns whether it has changed.
     pub(super) fn enter_term(&mut self, term: Term) -> bool {
         mem::replace(&mut self.term, term) != term
     }
@@ -103,6 +105,7 @@ impl Rounds {
         confirmed.flat_map(|round| round.reads.into_entries())
     }
 
+    /// Returns whether the read was pending.
     pub(super) fn cancel(&mut self, request: RequestId) -> bool {
         let in_flight = self.in_flight.iter_mut().map(|round| &mut round.reads);
         in_flight
@@ -110,6 +113,7 @@ impl Rounds {
             .any(|reads| reads.remove(request).is_some())
     }
 
+    /// When to send next. `Instant::default()`, the earliest time, means at once.
     pub(super) fn deadline(&self, window: impl Fn() -> Window) -> Option<Instant> {
         let retry = self.sent_to.map_or(Instant::default(), |_| self.due);
         let retry = (!self.in_flight.is_empty()).then_some(retry);

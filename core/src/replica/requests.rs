@@ -27,9 +27,11 @@ pub(super) struct Requests {
     records: QueueMap<RequestId, Record>,
     proposals: QueueMap<LogId, Proposal>,
     indexes: QueueMap<(Index, RequestId), Read>,
+    /// Reads that wait for the store to finish its backlog.
     parked: QueueMap<RequestId, Read>,
     /// Reads that wait for a v2 index. Clients choose it, so these arrive in any order.
     v2_indexes: BTreeMap<(V2Index, RequestId), Read>,
+    /// The quota that unanswered writes have reserved.
     reserved_bytes: u64,
 }
 
@@ -138,11 +140,13 @@ impl Requests {
         self.record(request).place = Some(Place::V2Index(at));
     }
 
+    /// Returns whether the proposal was pending.
     pub(super) fn cancel_proposal(&mut self, request: RequestId) -> bool {
         matches!(self.place(request),
             Some(Place::Proposal(at)) if self.proposals.remove(at).is_some())
     }
 
+    /// Returns whether the read was pending.
     pub(super) fn cancel_read(&mut self, request: RequestId) -> bool {
         let read = match self.place(request) {
             Some(Place::Index(at)) => self.indexes.remove((at, request)),
