@@ -21,6 +21,7 @@ pub(super) const ALIGNMENT: usize = 8;
 #[derive(Clone, Debug)]
 pub(super) struct Frame<'a> {
     pub(super) body: &'a [u8],
+    /// The offset of the next frame, after any padding.
     pub(super) end: usize,
 }
 

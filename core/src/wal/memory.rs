@@ -19,8 +19,10 @@ pub struct MemoryFiles {
     next_content: u64,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
+    /// Directory changes since the last directory sync.
     renames: Vec<NameChange>,
     capacity: Option<u64>,
+    /// How many more mutating calls succeed, if limited.
     changes_left: Option<u64>,
     syncs: u64,
 }
@@ -51,6 +53,7 @@ impl Content {
 struct NameChange {
     name: String,
     content: Option<u64>,
+    /// For a rename, the old name, which is removed atomically.
     from: Option<String>,
 }
 

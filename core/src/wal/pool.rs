@@ -33,6 +33,7 @@ pub(super) struct Pool {
     /// Listed segments that follow the live ones and have not been written to yet.
     ready: VecDeque<Listed>,
     spare: Vec<String>,
+    /// The generation of the next segment.
     generation: u64,
     /// The segments below this generation may hold purged entries, and are never recycled.
     delete_below: u64,
@@ -120,6 +121,7 @@ impl Pool {
         is_short.then_some(self.limits.segment_bytes)
     }
 
+    /// Ensures that the next ready segment has at least `bytes`. 0 asks for the standard size.
     pub(super) fn prepare_one<F: Files>(
         &mut self,
         disk: &mut Disk<F>,

@@ -51,6 +51,7 @@ pub(super) enum Kind {
 #[derive(Clone, Debug)]
 pub(super) struct Record<'a> {
     pub(super) kind: Kind,
+    /// The chain hash before this record.
     pub(super) before: u64,
     pub(super) after: Position,
     entry_count: u32,

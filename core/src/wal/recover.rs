@@ -80,8 +80,10 @@ pub struct Torn {
 #[derive(Debug)]
 pub(super) struct Replayed {
     pub(super) recovered: Recovered,
+    /// Never empty.
     pub(super) live: Vec<Live>,
     pub(super) ready: Vec<Listed>,
+    /// Where the log ends in the last of `live`.
     pub(super) offset: u64,
     pub(super) unsynced: UnsyncedRecord,
     /// The position at the end of the log. After corruption, it reflects the newest known write.
@@ -97,6 +99,7 @@ pub(super) struct Replayed {
 #[derive(Debug, Default)]
 pub(super) struct UnsyncedRecord {
     pub(super) generation: u64,
+    /// The write's offset in the segment `generation`.
     pub(super) from: u64,
     /// Empty if the segment list already records the end of the log.
     pub(super) bytes: Vec<u8>,

@@ -15,6 +15,7 @@ use crate::ids::Index;
 
 const PREFIX: &str = "wal.";
 
+/// The size of the pieces in which a segment is reread after a read error.
 const PIECE_BYTES: usize = 512;
 
 /// Derives the generation of a log's first segment from `secret`. Recovery scans torn writes and
@@ -57,6 +58,7 @@ pub(super) struct Cut {
 pub(super) struct Live {
     pub(super) listed: Listed,
     pub(super) start: Position,
+    /// The highest entry index in the segment, or zero if it has no entries.
     pub(super) last: Index,
 }
 
@@ -65,10 +67,12 @@ pub(super) struct Live {
 pub(super) struct SegmentImage {
     pub(super) name: String,
     pub(super) generation: u64,
+    /// The file contents, with zeros in place of unreadable pieces.
     pub(super) bytes: Vec<u8>,
     /// The offsets of the unreadable pieces, each [`PIECE_BYTES`] long.
     unread: Vec<usize>,
     pub(super) missing: bool,
+    /// Whether the file is shorter than its listed size.
     pub(super) short: bool,
 }
 

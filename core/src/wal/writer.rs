@@ -74,7 +74,9 @@ pub enum LogPurge {
 
 #[derive(Clone, Copy, Debug)]
 struct Rotation {
+    /// The log index of the purge.
     index: Index,
+    /// The last entry in the old segments.
     last: Index,
 }
 
@@ -93,6 +95,7 @@ pub struct Wal<F> {
     seals: Seals,
     /// Work left by recovery, to be done before the first write. `None` once the log is resumed.
     pending: Option<Pending>,
+    /// The record being built, kept to reuse its allocation.
     buffer: Vec<u8>,
     /// The purge in progress. It waits for a checkpoint of the old segments' last entry. If a new
     /// leader replaces that entry, the log may never reach its index again, so this is cleared and
@@ -107,6 +110,7 @@ struct Pending {
     torn: bool,
     /// Corrupt data follows the end of the log and must be abandoned.
     damaged: bool,
+    /// The list names ready segments that are not intact.
     stale: bool,
     /// See [`Wal::doubt`].
     doubt: Option<WalError>,

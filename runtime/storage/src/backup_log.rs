@@ -46,6 +46,7 @@ const HASH_INTERVAL: Duration = Duration::from_millis(100);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The file whose modification time is that of the last request.
 const REQUESTED: &str = "requested";
 
 /// The retained log.
@@ -118,6 +119,7 @@ struct Segments {
     prefix: String,
     requested_at: Option<SystemTime>,
     list: VecDeque<Segment>,
+    /// The last segment, if this process has created it.
     open: Option<Box<dyn File>>,
     end: Option<LogPosition>,
     /// The entry of the latest purge, and when its grace period began.
@@ -127,6 +129,7 @@ struct Segments {
 
 #[derive(Debug)]
 struct Segment {
+    /// The index of the entry before its first.
     after: u64,
     bytes: u64,
     written_at: SystemTime,

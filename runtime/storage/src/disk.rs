@@ -345,6 +345,7 @@ impl Disk {
         usage.sum()
     }
 
+    /// The free bytes of the volume that holds `path`, which are unlimited if unknown.
     pub(crate) fn available(&self, path: &Path) -> u64 {
         self.volume(path).map_or(u64::MAX, |it| it.available)
     }

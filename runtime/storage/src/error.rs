@@ -162,6 +162,7 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&error.kind())
 }
 
+/// Whether a read has failed with `EIO`, as it does for a bad sector.
 pub(crate) fn is_unreadable(error: &io::Error) -> bool {
     /// The same on all Unix systems.
     const EIO: i32 = 5;

@@ -56,6 +56,7 @@ impl Directory {
         }
     }
 
+    /// Bytes written to files, excluding their initial zero fill.
     pub(crate) const fn written(&self) -> u64 {
         self.written
     }

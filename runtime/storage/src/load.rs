@@ -20,6 +20,7 @@ const THREADS_MAX: usize = 16;
 /// Fewer rows than this are not worth another thread.
 const THREAD_ROWS_MIN: usize = 1024;
 
+/// An encoded key and its stored row.
 type Row = (Bytes, Bytes);
 
 enum Unpacked {
@@ -111,6 +112,7 @@ fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, Stri
         .disk_order(&references)
         .map_err(|it| it.to_string())?;
     let decoded = Vec::from_iter(rows.iter().map(|_| OnceLock::new()));
+    // Each item of `part` is a value's location and a position in `rows`.
     let decode = |part: &[(_, usize)]| -> Result<(), String> {
         // A row has one or two values. Only the first ones are in disk order, so the second ones
         // get a reader of their own.

@@ -152,12 +152,14 @@ impl LogBatch {
 }
 
 pub(crate) struct Frame<'a> {
+    /// The index of its last entry.
     pub(crate) last: u64,
     pub(crate) bytes: &'a [u8],
     checksum: u64,
 }
 
 impl<'a> Frame<'a> {
+    /// The complete frames at the start of `bytes`, unverified.
     pub(crate) fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
             let frame = Self::split(bytes)?;

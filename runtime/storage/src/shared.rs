@@ -72,6 +72,7 @@ pub enum CheckpointMail {
 /// An operator's request to free disk space.
 #[derive(Clone, Copy, Debug)]
 pub struct Defragmentation {
+    /// Identifies the request in `Shared::defragmented`.
     pub(crate) number: u64,
     /// The defragmentation begins once a checkpoint includes this log entry.
     pub(crate) applied: Index,

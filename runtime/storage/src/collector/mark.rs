@@ -46,6 +46,7 @@ enum Task {
     /// may remove a slice before it is marked, while a snapshot begun meanwhile still has it open.
     Snapshots,
     SnapshotRows(RowIterator, Arc<SnapshotSource>),
+    /// Marks the slice at this position in the snapshot.
     SnapshotSlice(Arc<SnapshotSource>, usize),
 }
 

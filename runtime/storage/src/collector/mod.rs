@@ -46,7 +46,9 @@ pub(crate) struct Collected {
     /// The selected files that had to stay, because a checkpoint during the collection referred to
     /// one of their unmarked values.
     pub(crate) kept_files: usize,
+    /// The garbage in the files that remain.
     pub(crate) garbage_bytes: u64,
+    /// The size of the values that only outgoing snapshots need.
     pub(crate) pinned_bytes: u64,
     pub(crate) slice_sizes: BTreeMap<SliceId, SliceSize>,
     pub(crate) repaired_files: u64,
@@ -159,7 +161,9 @@ struct Job {
     /// `None` once all values are marked.
     marker: Option<Marker>,
     marks: Marks,
+    /// The files whose live values have yet to be copied.
     selected: VecDeque<ValueFile>,
+    /// The files that are copied but not deleted yet.
     batch: Vec<ValueFile>,
     /// Writer 0 takes the values of rows, and writer 1 young ones and all others.
     /// In separate files, the former can be read in large pieces at startup, and the latter become
@@ -265,6 +269,7 @@ impl Job {
         Ok(values)
     }
 
+    /// The bytes of the copies in the unfinished batch.
     fn written(&self) -> u64 {
         self.writers.iter().map(Writer::written).sum()
     }

@@ -132,6 +132,7 @@ impl<T: Clone> Cache<T> {
 
     fn evict(mut state: MutexGuard<'_, State<T>>, keys: Vec<Key>) {
         let evicted = Vec::from_iter(keys.into_iter().map(|key| state.remove(key)));
+        // Freeing a slice takes long, so it happens without the lock.
         drop(state);
         drop(evicted);
     }

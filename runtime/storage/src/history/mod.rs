@@ -55,6 +55,7 @@ const INDEX_CACHE_DIVISOR: usize = 8;
 /// Describes a packed slice, which could otherwise be checked only by reading all its values.
 #[derive(Debug, Serialize, Deserialize)]
 struct PackedHeader {
+    /// The length of the unpacked file.
     file_bytes: u64,
     info: SliceInfo,
 }

@@ -115,6 +115,7 @@ impl Incoming {
         let history = &self.local.directory;
         let volume = self.layout.disk().volume(history.path());
         let mut available = volume.map_or(u64::MAX, |volume| volume.available);
+        // The length of each slice that this member has and can reuse, chosen from the newest on.
         let mut local = vec![None; header.slices.len()];
         for (length, file) in local.iter_mut().zip(&header.slices).rev() {
             let Ok(Some(slice)) = history::open(history, file.id) else {

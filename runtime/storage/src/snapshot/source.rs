@@ -87,7 +87,9 @@ pub struct SnapshotSource {
 /// How far a snapshot has been read. A garbage collection may free the values before this point.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sent {
+    /// The number of slices that were read in full.
     pub(crate) slices: usize,
+    /// The key of the last row that was read.
     pub(crate) key: Option<Value>,
 }
 
@@ -212,7 +214,9 @@ struct Position {
 
 /// A packed slice that is being unpacked, piece by piece.
 struct Unpacking {
+    /// The slice's position in the snapshot.
     position: usize,
+    /// The offset of `bytes` in the unpacked file.
     offset: u64,
     bytes: Vec<u8>,
     pieces: Box<dyn Iterator<Item = Vec<u8>>>,

@@ -110,6 +110,7 @@ pub(super) fn read_contents(disk: &Disk, path: &Path, number: u32) -> io::Result
     read().map_err(|error| at(path, &error))
 }
 
+/// Returns where the list is, and its hash.
 fn read_trailer(file: &dyn File) -> io::Result<(Range<u64>, u64)> {
     let end = file.length()?.checked_sub(TRAILER_BYTES);
     let end = end.ok_or_else(corrupt_list)?;

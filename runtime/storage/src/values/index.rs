@@ -22,22 +22,28 @@ use crate::disk::Limits;
 /// Shorter sequences are indexed value by value.
 const RUN_LENGTH_DIVISOR: usize = 32;
 
+/// A run's values, sorted by ID, each with its offset in the file.
 pub(super) type Entries = Arc<[(ValueId, u32)]>;
 
 #[derive(Default)]
 pub(super) struct Index {
     /// The runs, keyed by the v2 index of their first value.
     runs: BTreeMap<u64, Run>,
+    /// The keys of the runs whose entries are cached, oldest first.
     cached: VecDeque<u64>,
     others: HashMap<ValueId, Location>,
 }
 
 #[derive(Clone)]
 pub(super) struct Run {
+    /// The v2 index of the run's last value.
     last_index: u64,
     pub(super) start: Location,
+    /// The byte range of the file that lists the run's values.
     pub(super) list: Range<u64>,
+    /// The XXH3 of the bytes in `list`.
     hash: u64,
+    /// The decoded `list`, while it is cached.
     pub(super) entries: Option<Entries>,
 }
 

@@ -113,6 +113,7 @@ struct State {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileState {
+    /// The size of its values.
     pub(crate) bytes: u64,
     /// The length of the whole file, with its list.
     file_bytes: u64,

@@ -11,6 +11,7 @@ const GAP_BYTES_MAX: u64 = 256;
 
 pub(crate) struct Reader<'a> {
     values: &'a Values,
+    /// The number of the open file, and its handle.
     open: Option<(u32, Box<dyn File>)>,
     /// The files and ranges that will be read, in order. Each range is read at once.
     plan: Vec<(u32, Range<u64>)>,

@@ -35,7 +35,9 @@ struct OpenFile {
     path: PathBuf,
     file: Box<dyn File>,
     piece: Vec<u8>,
+    /// The size of the values added, including those still in `piece`.
     bytes: u64,
+    /// The value of `bytes` at the last sync.
     synced: u64,
     contents: Vec<ValueRef>,
     ids: HashSet<ValueId>,

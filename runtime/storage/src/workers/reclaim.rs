@@ -32,8 +32,10 @@ pub(super) struct SpaceManager {
     pub(super) collections: CollectionPolicy,
     /// Whether the garbage in the value files can be expected to be collected soon.
     pub(super) can_collect: bool,
+    /// The size of the tables when they were last open.
     pub(super) table_bytes: u64,
     pub(super) now: Instant,
+    /// When the last checkpoint was written.
     saved_at: Instant,
     garbage_bytes: u64,
     pinned_bytes: u64,

@@ -41,6 +41,7 @@ use crate::rows::{
 };
 
 const STATE: &str = "state";
+/// The directory of the only keyspace, which fjall numbers.
 const STATE_DIRECTORY: &str = "1";
 /// The target size of a table. The default of 64 MiB measured four times the write amplification.
 const TABLE_BYTES: u64 = 8 << 20;

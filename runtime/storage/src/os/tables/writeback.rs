@@ -13,6 +13,7 @@ const BATCH_BYTES: usize = 2 << 20;
 
 pub(super) struct Writeback {
     tables: PathBuf,
+    /// Bytes written since the last sync.
     waiting: usize,
 }
 
@@ -39,6 +40,7 @@ impl Writeback {
     }
 }
 
+/// The most recently created table. File names are increasing numbers.
 fn newest(tables: &Path) -> io::Result<Option<PathBuf>> {
     let mut last = None;
     for entry in fs::read_dir(tables)? {

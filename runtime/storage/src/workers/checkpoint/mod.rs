@@ -55,12 +55,15 @@ pub struct Checkpointer {
     lacks_values: bool,
     /// No rewrite is requested before this time.
     next_rewrite: Instant,
+    /// The WAL thread has been notified that a checkpoint lacks disk space.
     is_out_of_space: bool,
     reclaimer: SpaceManager,
     compaction: Compaction,
     merges: usize,
+    /// Whether the files that the last merge replaced are still on disk.
     has_merged_files: bool,
     purge: Option<Purge>,
+    /// The latest request for a defragmentation, until it begins.
     defragmentation: Option<Defragmentation>,
     pending_pins: Vec<NodeId>,
     /// While the data directory is lost, the mail that waits for its return. The member has

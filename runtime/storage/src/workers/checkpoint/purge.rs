@@ -33,7 +33,9 @@ pub(super) struct Purge {
 
 #[derive(Clone, Copy, Debug)]
 enum Goal {
+    /// The purge that the log entry with this index requested.
     Erase(Index),
+    /// The defragmentation with this number.
     Shrink(u64),
 }
 

@@ -38,7 +38,9 @@ pub(super) const REPAIR: Collection = Collection::Routine {
 #[derive(Default)]
 pub(super) struct Maintenance {
     collector: Option<Collector>,
+    /// The last attempt failed, and the next one waits until then.
     retry_at: Option<Instant>,
+    /// While rows are being packed, the last key that was examined.
     packed_through: Option<Vec<u8>>,
 }
 

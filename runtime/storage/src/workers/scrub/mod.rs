@@ -55,6 +55,7 @@ pub(super) struct Scrubber {
     are_tables_suspect: bool,
     /// That happens at most once per [`first_pause`], because a failure can have other causes.
     next_suspect_scan: Instant,
+    /// The numbers of the value files that this pass has yet to begin.
     files: VecDeque<u32>,
     current_file: u32,
     unverified: VecDeque<ValueRef>,
