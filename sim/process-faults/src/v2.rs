@@ -6,7 +6,7 @@ use quorate_core::store::{
     Tree, Value, When,
 };
 use quorate_core::{ChangeId, ClusterTime, LogId, NodeId, RequestError, Term, V2Index};
-use quorate_sim::check::linearizability::Invocation;
+use quorate_sim::check::consistency::linearizability::Invocation;
 use serde_json::Value as Json;
 
 /// A request on one key. Keys and values contain no characters that need escaping.

@@ -7,18 +7,24 @@ use super::Checks;
 use crate::env::clock::Time;
 
 pub(crate) mod checkers {
-    pub use crate::check::integrity as spoiled;
+    pub use crate::check::consistency::{events, linearizability, state, watch};
+    pub use crate::check::data::integrity;
+    pub use crate::check::data::integrity as spoiled;
+    pub use crate::check::expiry::ttl;
+    pub use crate::check::limits::{maintenance, queues, space, traffic};
+    pub use crate::check::progress::{forwarding, leadership, liveness, read_rounds};
+    pub use crate::check::raft::{durability, election, log};
 
     pub mod names {
-        pub use crate::check::forwarding::{Forwarding as Names, *};
+        pub use crate::check::progress::forwarding::{Forwarding as Names, *};
     }
 
     pub mod questions {
-        pub use crate::check::read_rounds::{ReadRounds as Questions, *};
+        pub use crate::check::progress::read_rounds::{ReadRounds as Questions, *};
     }
 
     pub mod upkeep {
-        pub use crate::check::maintenance::{Maintenance as Upkeep, *};
+        pub use crate::check::limits::maintenance::{Maintenance as Upkeep, *};
     }
 }
 

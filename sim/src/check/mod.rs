@@ -1,5 +1,19 @@
 //! Checkers for the properties listed in `docs/simulation.md`.
 //!
+//! | Folder | Promise |
+//! |---|---|
+//! | `raft` | Raft's invariants: one leader, equal logs, durable commits and intersecting quorums |
+//! | `consistency` | All members and clients see one order of changes |
+//! | `expiry` | Keys and leases expire neither early nor late |
+//! | `progress` | A healthy majority serves every request |
+//! | `limits` | Memory, disk and traffic stay within their limits |
+//! | `data` | Copies of the data are exact, corruption is noticed, and purged values are gone |
+//! | `decisions` | Every refusal and every decision of a leader has a valid reason |
+//! | `v3`, `session` | The v3 API, its streams and its locks behave as documented |
+//! | `blackbox` | The clients' own history is linearizable, without any global knowledge |
+//!
+//! `model` and `ledger` are the references to compare with, and `hooks` runs the rules.
+//!
 //! Each family of properties has one file, containing:
 //!
 //! * **Checkers**, which take plain data and return a [`Violation`] with the property's ID.
@@ -9,7 +23,7 @@
 //!
 //! Each ID also has a sentence in `promises.txt`, with which the report of a failure begins.
 //!
-//! [`liveness::check_no_pending_writes`] is a small example. State kept between steps lives in
+//! [`progress::liveness::check_no_pending_writes`] is an example. State between steps lives in
 //! [`Checks`]. The [`world`](crate::world) calls some checkers directly, and itself reports
 //! whatever stops a run, such as a member that cannot start (R11). [`blackbox`] runs once at the
 //! end.
@@ -22,50 +36,24 @@
 //! | birth (cluster bootstrap) | [`bootstrap`](crate::world::bootstrap) |
 //! | codec, wal, peer-fault, panic | production code rejecting its own data, or panicking |
 
-mod backup;
 pub mod blackbox;
-pub(crate) mod cluster_time;
 mod compat;
+pub mod consistency;
+pub mod data;
 mod decisions;
 pub mod determinism;
-pub mod durability;
-pub mod election;
-pub mod events;
-pub mod forwarding;
-mod grace;
-pub(crate) mod hashes;
-pub(crate) mod idle;
-pub mod integrity;
-pub mod leadership;
+pub mod expiry;
+mod hooks;
 pub mod ledger;
-pub mod linearizability;
-pub mod liveness;
-pub mod log;
-mod lost_history;
-pub mod maintenance;
-pub(crate) mod membership;
-mod message_hooks;
+pub mod limits;
 pub mod model;
-mod observe;
-mod purge;
-pub mod queues;
-pub(crate) mod quota;
-mod read_quorum;
-pub mod read_rounds;
-mod rule;
+pub mod progress;
+pub mod raft;
 pub(crate) mod session;
-pub mod space;
-pub mod state;
-mod storage_hooks;
 #[cfg(test)]
 mod testing;
-pub mod traffic;
-pub(crate) mod transfer;
-pub mod ttl;
 pub(crate) mod v3;
-mod views;
 mod violation;
-pub mod watch;
 
 #[doc(hidden)]
 pub use compat::checkers::*;
@@ -81,7 +69,7 @@ use quorate_core::{
 };
 
 pub(crate) use decisions::{failover_of, failover_of_input};
-pub(crate) use observe::without_backlog;
+pub(crate) use hooks::observe::without_backlog;
 #[cfg(test)]
 pub(crate) use testing::id_of;
 pub use violation::{Verdict, Violation, ensure};
@@ -89,19 +77,20 @@ pub use violation::{Verdict, Violation, ensure};
 use crate::check::ledger::Ledger;
 use crate::check::model::{Model, OperationCounts};
 use crate::env::clock::Time;
-use durability::{Durability, Image};
-use election::Election;
-use events::Events;
-use forwarding::Forwarding;
-use linearizability::ClientHistory;
-use log::Logs;
-use maintenance::Maintenance;
-use read_rounds::ReadRounds;
-use space::WalUsage;
-use state::{RetainedHistory, States};
-use traffic::{AppendWindows, SnapshotRequests};
-use ttl::{Outages, ResponseTimes};
-use watch::Streams;
+use consistency::events::Events;
+use consistency::linearizability::ClientHistory;
+use consistency::state::{RetainedHistory, States};
+use consistency::watch::Streams;
+use expiry::ttl::{ExpiryEntry, LeaderProgress, Outages, ResponseTimes, check_expiry_under_churn};
+use limits::maintenance::Maintenance;
+use limits::queues::may_refuse;
+use limits::space::WalUsage;
+use limits::traffic::{AppendWindows, SnapshotRequests};
+use progress::forwarding::Forwarding;
+use progress::read_rounds::ReadRounds;
+use raft::durability::{Durability, Image};
+use raft::election::Election;
+use raft::log::Logs;
 
 /// The most bytes that an entry adds to the accounted size (`weight`) of its command.
 const ENTRY_BYTES: usize = 256;
@@ -127,7 +116,7 @@ pub struct Checks {
     pub witness: ClientHistory,
     forwarding: Forwarding,
     read_rounds: ReadRounds,
-    read_quorum: read_quorum::State,
+    read_quorum: raft::read_quorum::State,
     /// All v2 watches.
     pub streams: Streams,
     v3: v3::State,
@@ -143,19 +132,19 @@ pub struct Checks {
     last_response: BTreeMap<(usize, NodeId), Time>,
     snapshot_requests: SnapshotRequests,
     outages: Outages,
-    ttl_periods: cluster_time::TtlPeriods,
-    grace: grace::State,
+    ttl_periods: expiry::cluster_time::TtlPeriods,
+    grace: expiry::grace::State,
     response_times: ResponseTimes,
-    leader_progress: Vec<ttl::LeaderProgress>,
+    leader_progress: Vec<LeaderProgress>,
     /// By node index. A restart resets the node's record.
     records: Vec<NodeRecord>,
     machines: Vec<Machine>,
     config: Config,
     initial_members: Configuration,
     ids: Vec<NodeId>,
-    membership: membership::Changes,
+    membership: raft::membership::Changes,
     decisions: decisions::State,
-    last_expiry: Option<ttl::ExpiryEntry>,
+    last_expiry: Option<ExpiryEntry>,
     clock_resolution: Duration,
     /// How recent a TTL grant must be for a new leader to renew it (T1).
     renewal_window: Duration,
@@ -193,9 +182,9 @@ struct NodeRecord {
     snapshot_targets: BTreeSet<NodeId>,
     /// The largest size of its state at the start of such a transfer.
     snapshot_bytes: u64,
-    time: cluster_time::Member,
-    grace: grace::Member,
-    read_quorum: read_quorum::Member,
+    time: expiry::cluster_time::Member,
+    grace: expiry::grace::Member,
+    read_quorum: raft::read_quorum::Member,
     /// Its oldest retained event when a history read last completed or failed.
     oldest_event: V2Index,
     /// Whether its open history slice had lost values at its start or its last checkpoint.
@@ -204,7 +193,7 @@ struct NodeRecord {
     forwarded_bytes_before: Option<usize>,
     /// Pending writes that arrived while it had capacity, and so must not be refused as busy.
     within_capacity: BTreeSet<RequestId>,
-    quota: quota::Writes,
+    quota: limits::quota::Writes,
     decisions: decisions::Member,
     shutdown_term: Option<Term>,
     shutdown_at: Time,
@@ -239,8 +228,8 @@ struct Machine {
     /// The highest index that it has submitted to its disk, even if a crash lost the write.
     highest_written: Index,
     largest_write: u64,
-    views: views::Views,
-    lost: lost_history::LostHistory,
+    views: limits::views::Views,
+    lost: data::lost_history::LostHistory,
     messages_sent: u64,
 }
 
@@ -278,7 +267,7 @@ impl Checks {
             witness: ClientHistory::default(),
             forwarding: Forwarding::default(),
             read_rounds: ReadRounds::new(node_count),
-            read_quorum: read_quorum::State::default(),
+            read_quorum: raft::read_quorum::State::default(),
             streams: Streams::default(),
             v3: v3::State::default(),
             sliced_keys: BTreeMap::new(),
@@ -291,8 +280,8 @@ impl Checks {
             last_response: BTreeMap::new(),
             snapshot_requests: SnapshotRequests::default(),
             outages: Outages::new(node_count),
-            ttl_periods: cluster_time::TtlPeriods::default(),
-            grace: grace::State::default(),
+            ttl_periods: expiry::cluster_time::TtlPeriods::default(),
+            grace: expiry::grace::State::default(),
             response_times: ResponseTimes::default(),
             leader_progress: Vec::new(),
             records: vec![NodeRecord::default(); node_count],
@@ -300,7 +289,7 @@ impl Checks {
             config,
             initial_members,
             ids,
-            membership: membership::Changes::default(),
+            membership: raft::membership::Changes::default(),
             decisions: decisions::State::default(),
             last_expiry: None,
             clock_resolution,
@@ -468,7 +457,7 @@ impl Checks {
                 self.machines[node_index].lost.on_evicted(*through)
             }
             Input::SnapshotReceived { store } => {
-                lost_history::inherit(&mut self.machines, node_index, store)
+                data::lost_history::inherit(&mut self.machines, node_index, store)
             }
             Input::DiskPressure(is_short) => record.is_under_pressure = *is_short,
             Input::DirectoryLost | Input::LogLost => record.has_lost_directory = true,
@@ -480,7 +469,7 @@ impl Checks {
                 let queued = replica.queues();
                 record.forwarded_bytes_before = Some(queued.forwarded_bytes);
                 let weight = command.weight() + ENTRY_BYTES;
-                let may_refuse = queues::may_refuse(&queued, weight, &self.config);
+                let may_refuse = may_refuse(&queued, weight, &self.config);
                 if !(may_refuse
                     || record.decisions.may_refuse_all()
                     || record.decisions.may_throttle() && decisions::is_new_data(command))
@@ -521,7 +510,7 @@ impl Checks {
         if !self.enabled {
             return Ok(());
         }
-        ttl::check_expiry_under_churn(&self.model, &self.ledger, now, ttl_min)
+        check_expiry_under_churn(&self.model, &self.ledger, now, ttl_min)
     }
 
     /// E5: every path of an idle node's store, including v2's hidden keys, matches the model.

@@ -10,7 +10,7 @@ use quorate_core::store::{
 };
 use quorate_core::{LogId, RequestError, V2Index};
 
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::v3::request::Access;
 
 const LABEL_CHARS_MAX: usize = 240;

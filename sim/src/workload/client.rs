@@ -13,7 +13,7 @@ use quorate_core::store::{
 use quorate_core::{EndReason, NodeId, RequestError, V2Index, WatchId};
 use serde::{Deserialize, Serialize};
 
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::v3::request::Access;
 use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::FaultSite;

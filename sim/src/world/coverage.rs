@@ -11,7 +11,7 @@ use quorate_core::{
     WatchId, Write,
 };
 
-use crate::check::forwarding::member_request_id;
+use crate::check::progress::forwarding::member_request_id;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::Time;
 use crate::env::network::VOTE_REPLY;

@@ -13,7 +13,7 @@ use super::nodes::Nodes;
 use super::policy::MemberPolicy;
 use super::quota_alarm::CheckedAlarm;
 use crate::check::Verdict;
-use crate::check::hashes::HashChecks;
+use crate::check::consistency::hashes::HashChecks;
 use crate::env::clock::Time;
 use crate::rng::{Purpose, Seed};
 

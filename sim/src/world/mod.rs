@@ -58,7 +58,7 @@ use std::time::Duration;
 use quorate_core::store::{ClientRequest, Operation};
 use quorate_core::wal::WalLimits;
 
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::{CLOCK_CREATION, Clock, Time, coarsest_resolution};
 use crate::env::disk::LatencyModel;

@@ -7,7 +7,7 @@ use super::host::Hosts;
 use super::nodes::Nodes;
 use super::roster::Roster;
 use super::storage::{Storages, check_repair_is_due};
-use crate::check::durability::Image;
+use crate::check::raft::durability::Image;
 use crate::check::{Checks, Verdict};
 use crate::env::clock::nanos;
 use crate::rng::Purpose;

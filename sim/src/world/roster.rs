@@ -13,7 +13,7 @@ use super::context::Context;
 use super::coverage::CoverageTracker;
 use super::node::{disk_id, identity};
 use super::nodes::Nodes;
-use crate::check::membership::{self, is_quorum};
+use crate::check::raft::membership::{self, is_quorum};
 use crate::check::{Checks, Verdict};
 use crate::env::clock::Time;
 use crate::env::network::Network;

@@ -10,11 +10,11 @@ use quorate_core::{Instant, Term};
 use super::context::Context;
 use super::nodes::Nodes;
 use super::roster::Roster;
-use crate::check::leadership::{
+use crate::check::progress::leadership::{
     LeaderTenure, check_contact_monotonic, check_quorum_contact, check_staleness,
     check_stalled_leader,
 };
-use crate::check::membership::is_quorum;
+use crate::check::raft::membership::is_quorum;
 use crate::check::{Checks, Verdict};
 use crate::env::clock::{Time, nanos};
 use crate::env::network::Network;

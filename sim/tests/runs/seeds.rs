@@ -5,7 +5,8 @@
 use std::env;
 use std::process::Command;
 
-use quorate_sim::check::{determinism, ttl};
+use quorate_sim::check::determinism;
+use quorate_sim::check::expiry::ttl;
 use quorate_sim::faults::kind::Fault;
 use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::Plan;

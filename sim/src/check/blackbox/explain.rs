@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use quorate_core::store::{Body, Path, Tree};
 
-use super::super::linearizability::{self, Invocation};
+use super::super::consistency::linearizability::{self, Invocation};
 use super::history::{History, Record};
 use super::intern::PathId;
 use super::prepare::{Clocks, Inference, Op, Prepared};

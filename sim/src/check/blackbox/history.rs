@@ -8,7 +8,7 @@ use quorate_core::store::{
     Body, ClientRequest, Command, Operation, Refusal, Response, Settings, StoreError,
 };
 
-use super::super::linearizability::Invocation;
+use super::super::consistency::linearizability::Invocation;
 use crate::env::clock::Time;
 
 /// The maximum size of a cached response, excluding its command's data and the previous value.

@@ -14,7 +14,7 @@ use quorate_core::store::{
     self, Body, Command, Consistency, NodeState, Operation, Path, Refusal, Tree, Value,
 };
 
-use super::super::linearizability::Invocation;
+use super::super::consistency::linearizability::Invocation;
 use super::history::{ClientResponse, History, Record};
 use super::intern::{IN_ORDER_NAME_LEN, Interner, PathId, PathSet, ROOT, ValueId};
 use super::spec::{

@@ -10,7 +10,7 @@ use quorate_core::store::{
 };
 use quorate_core::{ClusterTime, LogId, NodeId, RequestError, Term, V2Index};
 
-use super::super::linearizability::Invocation;
+use super::super::consistency::linearizability::Invocation;
 use super::intern::ROOT;
 use super::prepare::{Inference, Op, Prepared, order_key};
 use super::spec::{Index as EffectIndex, NodeView, Observed, Reason, State};

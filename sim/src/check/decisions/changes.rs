@@ -15,8 +15,8 @@ use quorate_core::raft::{Configuration, MessageBody};
 use quorate_core::{Index, Instant, NodeId, Replica, Thresholds};
 
 use super::change::{Members, is_invalid};
-use crate::check::membership::is_quorum;
-use crate::check::rule::Step;
+use crate::check::hooks::rule::Step;
+use crate::check::raft::membership::is_quorum;
 use crate::check::{Checks, Verdict, Violation, ensure};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;

@@ -10,7 +10,7 @@ use quorate_core::store::v3::{Call, Request};
 use quorate_core::{AutoCompaction, Instant, Replica};
 
 use super::refusals::is_new_data;
-use crate::check::rule::Step;
+use crate::check::hooks::rule::Step;
 use crate::check::v3::request::call_in;
 use crate::check::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;

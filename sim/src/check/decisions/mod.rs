@@ -22,7 +22,7 @@ use quorate_core::{Instant, NodeId, Replica, RequestError, RequestId};
 
 pub(super) use self::refusals::is_new_data;
 pub(crate) use self::refusals::{failover_of, failover_of_input};
-use super::rule::{Rules, Step};
+use super::hooks::rule::{Rules, Step};
 use super::{Checks, Verdict};
 use crate::env::clock::Time;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
 use quorate_core::{Index, Instant, NodeId, Replica, Term};
 
-use crate::check::membership::is_quorum;
+use crate::check::raft::membership::is_quorum;
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::Time;
 

@@ -10,7 +10,7 @@ use quorate_core::membership::{ClusterFormat, MembershipMessage};
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
 use quorate_core::{Index, Instant, NodeId, Replica, Term};
 
-use crate::check::rule::Step;
+use crate::check::hooks::rule::Step;
 use crate::check::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;
 

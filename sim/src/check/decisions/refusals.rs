@@ -11,11 +11,12 @@ use quorate_core::replica::{Impairment, Input, Reply};
 use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusal, When};
 use quorate_core::{Failover, Index, Replica, RequestError, RequestId};
 
-use crate::check::idle::PendingCounts;
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
+use crate::check::limits::idle::PendingCounts;
+use crate::check::limits::queues;
 use crate::check::session::lease_checked;
 use crate::check::v3::request::{Access, adds_data, call_in, keepalives_in};
-use crate::check::{Checks, Verdict, ensure, queues};
+use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::Time;
 use crate::marks::CoverageMark;
 

@@ -6,7 +6,7 @@ use quorate_core::store::{
     AuthEdit, ClientRequest, Content, Filter, Operation, Path, Query, Scope, Value, When,
 };
 
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::model::{AllowedKinds, Rights, prefix_of, single};
 use crate::check::v3::request::leases_in;
 

@@ -12,7 +12,7 @@ use quorate_core::store::v3::{KeyRange, Op, Request};
 use quorate_core::store::{HistoryLost, Store};
 
 use self::watch::Watches;
-use super::rule::{Apply, Idle, Rules, Step};
+use super::hooks::rule::{Apply, Idle, Rules, Step};
 use super::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;
 

@@ -4,7 +4,7 @@
 use quorate_core::store::v3::{Call, Op, Request};
 use quorate_core::store::{Command, Consistency, Operation};
 
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use quorate_core::store::v3::{Notification, Watch, WatchEvent, WatchUpdate};
 use quorate_core::{EndReason, Replica, WatchId};
 
+use crate::check::limits::queues;
 use crate::check::model::{KeyEvent, Mvcc};
-use crate::check::{Checks, Verdict, ensure, queues};
+use crate::check::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;
 
 #[derive(Clone, Debug, Default)]

@@ -5,7 +5,7 @@ use quorate_core::{BootstrapRecord, Config, NodeId, RequestId};
 
 use super::operations::Request;
 use super::{Bounds, MEMBERS};
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::world::node::bootstrap_record;
 
 #[derive(Debug)]

@@ -18,8 +18,8 @@ use quorate_core::{
 
 use super::cluster::Cluster;
 use super::operations::Request;
-use crate::check::durability::Image;
-use crate::check::linearizability::{Invocation, is_refusal};
+use crate::check::consistency::linearizability::{Invocation, is_refusal};
+use crate::check::raft::durability::Image;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::Time;
 use crate::trace::log::output_line;

@@ -8,7 +8,7 @@ use quorate_core::membership::MembershipChange;
 use quorate_core::store::{Consistency, Path};
 
 use super::MEMBERS;
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::make;
 
 /// A sequence of operations, written with one letter each: `wr` is a write and then a read.

@@ -16,7 +16,7 @@ use super::interned::{CheckerStateId, Id, InboxId, Interned, MemberStateId, Mess
 use super::member::{Member, MemberEvent, NOW, Outcome};
 use super::state::{Event, EventKind, State};
 use super::{Bounds, Budget, Failure, MEMBERS, Report, setup};
-use crate::check::durability::Image;
+use crate::check::raft::durability::Image;
 use crate::check::{Checks, Violation};
 use crate::run::panic_message;
 

@@ -10,7 +10,7 @@ use quorate_core::{Duration, Index, Instant, RequestId};
 
 use super::cluster::{Cluster, LATENCY, MEMBERS};
 use super::requests::{call, put};
-use crate::check::hashes::HashChecks;
+use crate::check::consistency::hashes::HashChecks;
 use crate::check::{Verdict, ensure};
 use crate::rng::Draw;
 

@@ -11,9 +11,10 @@ use quorate_core::{LogId, Policy};
 
 use super::Cluster;
 use super::holder::Holder;
-use crate::check::cluster_time::tick;
-use crate::check::liveness::{self, Leader};
-use crate::check::{Verdict, Violation, ttl};
+use crate::check::expiry::cluster_time::tick;
+use crate::check::expiry::ttl;
+use crate::check::progress::liveness::{self, Leader};
+use crate::check::{Verdict, Violation};
 use crate::rng::Draw;
 
 /// More than twice the number of large writes needed to exceed the highest backlog limit.

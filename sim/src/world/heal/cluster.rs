@@ -11,9 +11,10 @@ use quorate_core::{Policy, V2Index};
 
 use super::checkpoints::Obstruction;
 use super::rollback::DiskCopy;
-use crate::check::leadership::check_fresh;
-use crate::check::linearizability::Invocation;
-use crate::check::{Verdict, idle, space};
+use crate::check::Verdict;
+use crate::check::consistency::linearizability::Invocation;
+use crate::check::limits::{idle, space};
+use crate::check::progress::leadership::check_fresh;
 use crate::env::file_system::Fullness;
 use crate::env::network::Network;
 use crate::faults::kind::Fault;

@@ -2,7 +2,7 @@
 
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::Verdict;
-use crate::check::liveness::{self, Leader};
+use crate::check::progress::liveness::{self, Leader};
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 

@@ -1,7 +1,8 @@
 //! Scenario: with full disks, leadership moves if it can and reads keep working (D12).
 
 use super::{Choice, Cluster, Heal, Stage};
-use crate::check::{Verdict, liveness};
+use crate::check::Verdict;
+use crate::check::progress::liveness;
 use crate::env::file_system::Fullness;
 
 /// The space that a full disk keeps for votes, in WAL segments: enough for a few elections.

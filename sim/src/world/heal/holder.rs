@@ -10,7 +10,7 @@ use quorate_core::store::{Consistency, Content, Operation, Path, Store, When};
 use super::Cluster;
 use super::probe::read;
 use crate::check::Verdict;
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::model::Lease;
 use crate::env::clock::Time;
 use crate::make::{self, command};

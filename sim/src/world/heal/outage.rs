@@ -17,9 +17,11 @@ use quorate_core::store::{Consistency, Path, Scope};
 
 use super::Cluster;
 use super::holder::{Holder, call, read_now, write};
-use crate::check::cluster_time::tick;
-use crate::check::linearizability::Invocation;
-use crate::check::{Verdict, ensure, liveness, ttl};
+use crate::check::consistency::linearizability::Invocation;
+use crate::check::expiry::cluster_time::tick;
+use crate::check::expiry::ttl;
+use crate::check::progress::liveness;
+use crate::check::{Verdict, ensure};
 use crate::env::clock::Time;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;

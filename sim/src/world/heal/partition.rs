@@ -2,7 +2,8 @@
 //! alone is isolated until it needs a snapshot or while its log diverges, or all members are.
 
 use super::{Choice, Cluster, Heal, Stage};
-use crate::check::{Verdict, liveness};
+use crate::check::Verdict;
+use crate::check::progress::liveness;
 use crate::env::network::Direction;
 
 /// The largest log retention or checkpoint size, in bytes, at which a few writes force a snapshot.

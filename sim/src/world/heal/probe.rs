@@ -6,7 +6,7 @@ use quorate_core::store::{ClientRequest, Consistency, Content, Path, When};
 
 use super::full_disk::FullDisk;
 use super::{Cluster, Heal, Stage};
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::env::clock::Time;
 use crate::make;
 

@@ -13,7 +13,7 @@ use quorate_core::store::Value;
 
 use super::Cluster;
 use super::holder::write;
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::{Verdict, ensure};
 use crate::env::clock::{Time, nanos};
 use crate::env::network::Direction;

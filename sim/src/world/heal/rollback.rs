@@ -10,7 +10,8 @@ use quorate_core::Index;
 use quorate_core::membership::ClusterFormat;
 
 use super::Cluster;
-use crate::check::{Checks, Violation, ensure, liveness};
+use crate::check::progress::liveness;
+use crate::check::{Checks, Violation, ensure};
 use crate::env::clock::Time;
 use crate::env::network::Network;
 use crate::faults::kind::Fault;

@@ -10,7 +10,7 @@ use quorate_core::replica::Input;
 use super::probe::ProbePhase;
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::Verdict;
-use crate::check::liveness::{self, Leader};
+use crate::check::progress::liveness::{self, Leader};
 use crate::env::file_system::Fullness;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;

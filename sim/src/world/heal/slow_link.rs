@@ -7,7 +7,7 @@ use quorate_core::membership::ClusterFormat;
 
 use super::probe::probe_write;
 use super::{Choice, Cluster, Heal, Stage};
-use crate::check::liveness::Leader;
+use crate::check::progress::liveness::Leader;
 use crate::check::{Verdict, ensure};
 use crate::env::clock::nanos;
 

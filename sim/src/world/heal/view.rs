@@ -6,7 +6,8 @@ use quorate_core::raft::Raft;
 use quorate_core::{LogId, Term};
 
 use super::{Choice, Cluster};
-use crate::check::{Verdict, liveness, without_backlog};
+use crate::check::progress::liveness;
+use crate::check::{Verdict, without_backlog};
 use crate::options::Options;
 use crate::rng::{Draw, Purpose};
 use crate::world::nodes::Nodes;

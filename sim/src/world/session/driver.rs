@@ -12,7 +12,7 @@ use super::episodes::{Action, LOCKS};
 use super::link::{Outgoing, V2_CREDIT};
 use super::task::{Flow, Job};
 use crate::check::Verdict;
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::session::lease_checked;
 use crate::make::command;
 use crate::trace;

@@ -9,7 +9,7 @@ use quorate_core::store::v3::{Notification, Watch, WatchUpdate};
 use quorate_core::store::{Auth, Event, Filter};
 use quorate_core::{Index, RequestError, WatchId};
 
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::session::{DeliveryCheck, Login};
 
 /// Tasks number their streams, watches and operations from here, apart from the other clients.

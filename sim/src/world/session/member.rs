@@ -14,7 +14,7 @@ use super::link::{V2_CREDIT, task_of};
 use super::task::Task;
 use super::{SessionEvent, Tasks};
 use crate::check::Verdict;
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::session::{RequestCheck, Submission, lease_checked};
 use crate::env::clock::Time;
 use crate::workload::client::Attempt;

@@ -11,7 +11,7 @@ use quorate_core::{Index, RequestError};
 
 use super::link::Outgoing;
 use super::task::{Context, Flow};
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::session::{Intent, RequestCheck, Submission};
 use crate::check::{Verdict, Violation};
 use crate::make;

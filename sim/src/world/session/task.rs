@@ -6,7 +6,7 @@ use super::link::{Link, Outgoing};
 use super::queue::{Contend, Observe};
 use super::request::Request;
 use super::streams::{Stream, V2Watch};
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::session::{Intent, Login, Submission, TicketUse, TrueState};
 use crate::check::{Verdict, Violation};
 use crate::marks::CoverageMark;

@@ -6,7 +6,7 @@ use quorate_core::wal::{Files as _, Recovered, Wal};
 use quorate_core::{LogId, RecoveredState};
 
 use super::{STREAM, Storage};
-use crate::check::durability::{Image, check_all_synced, check_unreadable_tail};
+use crate::check::raft::durability::{Image, check_all_synced, check_unreadable_tail};
 use crate::check::{Verdict, Violation, ensure};
 use crate::env::file_system::SimFileSystem;
 use crate::faults::kind::Fault;

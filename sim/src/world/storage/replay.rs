@@ -7,7 +7,7 @@ use quorate_core::wal::{Files as _, MemoryFiles, slice};
 
 use super::Receiving;
 use crate::check::Verdict;
-use crate::check::transfer::check_verification;
+use crate::check::data::transfer::check_verification;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::rng::Purpose;

@@ -6,7 +6,8 @@
 use quorate_core::{Config, Duration, Index, Instant, Replica, Term, V2Index};
 
 use super::workload::CHANGE_BYTES;
-use crate::check::{Verdict, ensure, queues};
+use crate::check::limits::queues;
+use crate::check::{Verdict, ensure};
 use crate::world::drills::cluster::MEMBERS;
 
 /// The members' limits for the log that is uncommitted, unapplied, or in no checkpoint.

@@ -18,7 +18,7 @@ use quorate_core::{Duration, Instant};
 
 use super::link::{Link, Outgoing};
 use super::{SessionEvent, Tasks, bursts};
-use crate::check::linearizability::Invocation;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::session::Submission;
 use crate::check::{Verdict, Violation};
 use crate::faults::id::FaultId;

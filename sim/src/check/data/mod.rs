@@ -1,0 +1,7 @@
+//! Copies of the data are exact, corruption is noticed, and purged values are gone.
+
+pub(super) mod backup;
+pub mod integrity;
+pub(super) mod lost_history;
+pub(super) mod purge;
+pub(crate) mod transfer;

@@ -1,0 +1,396 @@
+//! Checks the writes that followers forward to the leader: their request IDs (L4, B4), how often
+//! they are resent (B5), and that they are sent at all (V3).
+//!
+//! A member assigns an ID to each write that it forwards, so that it can resend it. The ID's
+//! `acked` *releases* the cached responses through that number, which the member must not await.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_core::raft::{Forwarded, MessageBody, Payload};
+use quorate_core::store::{ClientRequest, Command};
+use quorate_core::{RequestId, Term};
+
+use crate::check::hooks::rule::{Commit, Idle, Rules, Sent};
+use crate::check::{Checks, Verdict, Violation, ensure};
+use crate::env::clock::Time;
+
+pub(in crate::check) const RULES: Rules = Rules {
+    commit: &[commits_release_no_awaited_response],
+    send: &[forwarded_writes_are_paced],
+    idle: &[pending_writes_are_forwarded],
+    ..Rules::NONE
+};
+
+/// The lowest session ID that members generate for their request IDs. Clients use smaller ones.
+pub const MEMBER_SESSION_MIN: u64 = 1 << 32;
+
+/// The request ID that a member assigned to a command: session, sequence number, and the sequence
+/// number through which responses are released.
+#[must_use]
+pub fn member_request_id(command: &Command) -> Option<(u64, u64, u64)> {
+    match command.client {
+        Some(ClientRequest::Numbered {
+            client,
+            sequence,
+            acked,
+        }) if client >= MEMBER_SESSION_MIN => Some((client, sequence, acked)),
+        Some(
+            ClientRequest::Numbered { .. }
+            | ClientRequest::Opaque(_)
+            | ClientRequest::Passed { .. },
+        )
+        | None => None,
+    }
+}
+
+/// Tracks the forwarded writes for which members await responses.
+#[derive(Clone, Debug, Default)]
+pub struct Forwarding {
+    /// Unanswered forwarded writes by session and sequence number, with their member and request.
+    pending: BTreeMap<(u64, u64), (usize, RequestId)>,
+    sessions: BTreeMap<u64, Session>,
+    last_sent: BTreeMap<(usize, u64), LastSend>,
+    /// Per member: the last term in which it forwarded a write.
+    forwarded_in: BTreeMap<usize, Term>,
+    /// Per member: since when it has known a term's leader without forwarding its pending writes.
+    waiting_since: BTreeMap<usize, (Term, Time)>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Session {
+    sequence: u64,
+    /// How many consecutive writes failed to release responses that had already arrived.
+    late_releases: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LastSend {
+    term: Term,
+    at: Time,
+    early_resends: u32,
+}
+
+/// Limit on consecutive writes that fail to release received responses. Some are legitimate: they
+/// got their IDs before the responses arrived, and then waited in the queue.
+const LATE_RELEASES_MAX: u32 = 200;
+
+/// How many received responses a member may leave unreleased.
+const UNRELEASED_MAX: u64 = 32;
+
+const EARLY_RESENDS_MAX: u32 = 3;
+
+impl Forwarding {
+    /// Records that `node_index` forwards or resends `requests`. It must release no response that
+    /// it still awaits (L4), and not keep failing to release those that it has received (B4).
+    pub fn on_forward(&mut self, node_index: usize, requests: &[Forwarded]) -> Verdict {
+        for Forwarded { ticket, command } in requests {
+            if let Some((session, sequence, acked)) = member_request_id(command) {
+                let waiter = (node_index, RequestId(*ticket));
+                self.pending.insert((session, sequence), waiter);
+                let mut open = self
+                    .pending
+                    .range((session, 0)..)
+                    .map(|((_, sequence), _)| sequence);
+                let oldest = *open.next().expect("at least this one");
+                let state = self.sessions.entry(session).or_default();
+                if sequence > state.sequence {
+                    let is_late = acked + 1 + UNRELEASED_MAX < oldest;
+                    state.sequence = sequence;
+                    state.late_releases = if is_late { state.late_releases + 1 } else { 0 };
+                }
+                let is_timely = state.late_releases <= LATE_RELEASES_MAX;
+                ensure(is_timely, "B4", &[node_index], || {
+                    format!(
+                        "n{node_index} releases responses through {acked} but needs none \
+                         before {oldest}"
+                    )
+                })?;
+            }
+            self.check_release(command)?;
+        }
+        Ok(())
+    }
+
+    /// B5: `node_index` does not keep resending forwarded writes in `term` before `pause` is over.
+    /// It may do so occasionally, when it learns that a write may be lost.
+    pub fn check_resend_pacing(
+        &mut self,
+        now: Time,
+        node_index: usize,
+        term: Term,
+        requests: &[Forwarded],
+        pause: Duration,
+    ) -> Verdict {
+        self.forwarded_in.insert(node_index, term);
+        self.waiting_since.remove(&node_index);
+        for Forwarded { ticket, .. } in requests {
+            let before = self.last_sent.get(&(node_index, *ticket)).copied();
+            let recent = before.filter(|it| it.term == term && now.since(it.at) < pause);
+            let early_resends = recent.map_or(0, |it| it.early_resends + 1);
+            let send = LastSend {
+                term,
+                at: now,
+                early_resends,
+            };
+            self.last_sent.insert((node_index, *ticket), send);
+            let is_paced = early_resends <= EARLY_RESENDS_MAX;
+            ensure(is_paced, "B5", &[node_index], || {
+                format!(
+                    "n{node_index} resends forwarded write r{ticket} too fast; previously \
+                     {before:?}"
+                )
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Records that `node_index` lost its connection to the leader, so it may resend everything.
+    pub fn on_disconnect(&mut self, node_index: usize) {
+        self.last_sent
+            .retain(|&(sender, _), _| sender != node_index);
+    }
+
+    /// V3: an idle `node_index` that knows the leader of `term`, and has writes to forward,
+    /// forwards something in that term within `timeout`.
+    pub fn check_forwarding_started(
+        &mut self,
+        now: Time,
+        node_index: usize,
+        term: Term,
+        timeout: Duration,
+    ) -> Verdict {
+        if self.forwarded_in.get(&node_index) == Some(&term) {
+            return Ok(());
+        }
+        let (waiting_term, since) = self.waiting_since.entry(node_index).or_insert((term, now));
+        if *waiting_term != term {
+            (*waiting_term, *since) = (term, now);
+        }
+        ensure(now.since(*since) <= timeout, "V3", &[node_index], || {
+            format!("n{node_index} knows the leader of term {term} but does not forward its writes")
+        })
+    }
+
+    /// L4: no committed entry, whoever proposed it, releases a cached response that is awaited.
+    pub fn check_commit(&self, payload: &Payload) -> Verdict {
+        match payload {
+            Payload::Command(command) => self.check_release(command),
+            Payload::Empty
+            | Payload::Expire { .. }
+            | Payload::Configuration(_)
+            | Payload::Membership(_)
+            | Payload::Renew { .. } => Ok(()),
+        }
+    }
+
+    /// Records that `node_index` responded to `request`.
+    pub fn on_response(&mut self, node_index: usize, request: RequestId) {
+        self.pending
+            .retain(|_, waiter| *waiter != (node_index, request));
+        self.last_sent.remove(&(node_index, request.0));
+    }
+
+    /// Records a restart of `node_index`, which drops the previous process's pending writes.
+    pub fn on_restart(&mut self, node_index: usize) {
+        self.pending.retain(|_, (waiter, _)| *waiter != node_index);
+        self.on_disconnect(node_index);
+        self.forwarded_in.remove(&node_index);
+        self.waiting_since.remove(&node_index);
+    }
+
+    fn check_release(&self, command: &Command) -> Verdict {
+        let Some((session, sequence, acked)) = member_request_id(command) else {
+            return Ok(());
+        };
+        // Like the store, do not let a request release its own response or later ones.
+        let acked = acked.min(sequence.saturating_sub(1));
+        let mut released = self.pending.range((session, 0)..=(session, acked));
+        let Some(((_, waiting), (node_index, request))) = released.next() else {
+            return Ok(());
+        };
+        let description = format!(
+            "n{node_index} releases responses through {acked} of session {session} in \
+             write {sequence}, but still waits for {waiting} ({request})"
+        );
+        Err(Violation::new("L4", &[*node_index], description))
+    }
+}
+
+impl Checks {
+    /// Whether `request` may have gone to a leader. Always true with checks off.
+    pub(crate) fn may_be_forwarded(&self, node_index: usize, request: RequestId) -> bool {
+        let sent = &self.forwarding.last_sent;
+        !self.enabled || sent.contains_key(&(node_index, request.0))
+    }
+}
+
+fn commits_release_no_awaited_response(checks: &mut Checks, commit: &Commit) -> Verdict {
+    checks
+        .forwarding
+        .check_commit(&commit.entry(&checks.ledger).payload)
+}
+
+fn forwarded_writes_are_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+    if let MessageBody::Propose { requests } = &sent.message.body
+        && checks.keeps_counters
+    {
+        let forwarding = &mut checks.forwarding;
+        // No client waits for a write with the ticket `UNAWAITED`, so it is not tracked as pending.
+        if requests.iter().all(|it| it.ticket == Forwarded::UNAWAITED) {
+            return (requests.iter()).try_for_each(|it| forwarding.check_release(&it.command));
+        }
+        forwarding.on_forward(sent.node_index, requests)?;
+        // Resends closer together than `pause` count as early. It is far below the real resend
+        // interval, so that only a busy loop fails. A drifting clock gives no lower bound at all.
+        let pause = if checks.clocks_drift {
+            Duration::ZERO
+        } else {
+            (checks.config.heartbeat_interval / 4).min(Duration::from_millis(2))
+        };
+        let pause = pause.saturating_sub(checks.clock_resolution);
+        forwarding.check_resend_pacing(
+            sent.now,
+            sent.node_index,
+            sent.message.term,
+            requests,
+            pause,
+        )?;
+    }
+    Ok(())
+}
+
+fn pending_writes_are_forwarded(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
+    let raft = idle.replica.raft();
+    if idle.replica.queues().forwarded_bytes == 0 || raft.leader_to_ask().is_none() {
+        return Ok(());
+    }
+    let term = raft.hard_state().term;
+    let timeout = checks.config.heartbeat_interval + checks.clock_resolution;
+    checks
+        .forwarding
+        .check_forwarding_started(idle.now, idle.node_index, term, timeout)
+}
+
+#[doc(hidden)]
+pub use self::{MEMBER_SESSION_MIN as DRAWN, member_request_id as drawn};
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_core::store::Path;
+
+    use super::*;
+    use crate::check::testing::{self, command_with, id_of};
+    use crate::make;
+
+    fn numbered(session: u64, sequence: u64, acked: u64) -> Arc<Command> {
+        let operation = make::append(Path::root(), None, None);
+        Arc::new(command_with(
+            testing::numbered(session, sequence, acked),
+            operation,
+        ))
+    }
+
+    fn forward(
+        forwarding: &mut Forwarding,
+        node_index: usize,
+        sequence: u64,
+        acked: u64,
+    ) -> Verdict {
+        let forwarded = Forwarded {
+            ticket: 100 + sequence,
+            command: numbered(MEMBER_SESSION_MIN + node_index as u64, sequence, acked),
+        };
+        forwarding.on_forward(node_index, &[forwarded])
+    }
+
+    #[test]
+    fn l4_an_awaited_response_is_not_released() {
+        let mut forwarding = Forwarding::default();
+        assert_eq!(forward(&mut forwarding, 0, 1, 0), Ok(()));
+        assert_eq!(forward(&mut forwarding, 0, 2, 0), Ok(()));
+        let result = forward(&mut forwarding, 1, 3, 2);
+        assert_eq!(result, Ok(()), "another member's session");
+        let commit = |forwarding: &Forwarding, session, acked| {
+            forwarding.check_commit(&Payload::Command(numbered(session, 4, acked)))
+        };
+        assert_eq!(commit(&forwarding, MEMBER_SESSION_MIN, 0), Ok(()));
+        assert_eq!(id_of(&commit(&forwarding, MEMBER_SESSION_MIN, 1)), "L4");
+        let result = commit(&forwarding, 7, 3);
+        assert_eq!(result, Ok(()), "a client's session is not checked");
+        forwarding.on_response(1, RequestId(101));
+        let result = commit(&forwarding, MEMBER_SESSION_MIN, 1);
+        assert_eq!(id_of(&result), "L4", "only another member has responded");
+        forwarding.on_response(0, RequestId(101));
+        assert_eq!(commit(&forwarding, MEMBER_SESSION_MIN, 1), Ok(()));
+        assert_eq!(id_of(&forward(&mut forwarding, 0, 3, 2)), "L4");
+        assert_eq!(id_of(&forward(&mut forwarding, 1, 4, 3)), "L4");
+        forwarding.on_response(1, RequestId(103));
+        let result = forward(&mut forwarding, 1, 4, 4);
+        assert_eq!(result, Ok(()), "it cannot release itself");
+        forwarding.on_restart(0);
+        let result = commit(&forwarding, MEMBER_SESSION_MIN, 2);
+        assert_eq!(result, Ok(()), "the restart ended all waits");
+    }
+
+    #[test]
+    fn b5_a_write_is_not_resent_too_often() {
+        let pause = Duration::from_nanos(10);
+        let command = numbered(MEMBER_SESSION_MIN, 1, 0);
+        let request = [Forwarded { ticket: 1, command }];
+        let mut forwarding = Forwarding::default();
+        let mut verdict =
+            |now, term| forwarding.check_resend_pacing(Time(now), 0, Term(term), &request, pause);
+        assert_eq!(verdict(1, 1), Ok(()));
+        assert_eq!(verdict(11, 1), Ok(()));
+        for time in 12..12 + u64::from(EARLY_RESENDS_MAX) {
+            assert_eq!(verdict(time, 1), Ok(()), "a few early resends are allowed");
+        }
+        assert_eq!(verdict(16, 2), Ok(()), "another leader");
+        assert_eq!(verdict(16, 1), Ok(()));
+        let flood = (16..).map(|time| verdict(time, 1)).take(5).last();
+        assert_eq!(flood.as_ref().map(id_of), Some("B5"));
+    }
+
+    #[test]
+    fn v3_pending_writes_are_forwarded_to_a_new_leader() {
+        let mut forwarding = Forwarding::default();
+        let result = forwarding.check_resend_pacing(Time(1), 0, Term(1), &[], Duration::ZERO);
+        assert_eq!(result, Ok(()));
+        let mut check_at = |now, term| {
+            id_of(&forwarding.check_forwarding_started(
+                Time(now),
+                0,
+                Term(term),
+                Duration::from_nanos(5),
+            ))
+        };
+        assert_eq!(check_at(10, 1), "holds");
+        assert_eq!(check_at(11, 2), "holds");
+        assert_eq!(check_at(16, 2), "holds");
+        assert_eq!(check_at(17, 2), "V3");
+    }
+
+    #[test]
+    fn b4_received_responses_are_released() {
+        let last = u64::from(LATE_RELEASES_MAX) + UNRELEASED_MAX + 2;
+        let verdict_with = |acked: fn(u64) -> u64| {
+            let mut forwarding = Forwarding::default();
+            let mut verdict = Ok(());
+            for sequence in 1..=last {
+                assert_eq!(verdict, Ok(()));
+                verdict = forward(&mut forwarding, 0, sequence, acked(sequence));
+                forwarding.on_response(0, RequestId(100 + sequence));
+            }
+            id_of(&verdict)
+        };
+        assert_eq!(verdict_with(|sequence| sequence - 1), "holds");
+        assert_eq!(
+            verdict_with(|sequence| if sequence == 50 { 49 } else { 0 }),
+            "holds"
+        );
+        assert_eq!(verdict_with(|_| 0), "B4");
+    }
+}
