@@ -115,8 +115,8 @@ impl PeerDirectory {
 pub struct MemberProgress {
     /// The last index known to be on its disk.
     pub matched: Index,
-    /// For about how long it has lacked entries, counted from this leader's election at the
-    /// earliest. Zero if it has all.
+    /// The age of the oldest entry that it lacks, or zero. An estimate if it has not responded to
+    /// this leader, or needs a snapshot.
     pub lag: Duration,
     /// The time since its last response to this leader.
     pub last_heard: Option<Duration>,

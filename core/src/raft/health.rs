@@ -81,11 +81,7 @@ impl Raft {
         let last_heard = health.last_response.map(|at| now.since(at));
         Some(MemberProgress {
             matched: progress.matched(),
-            lag: if progress.matched() < self.log.last().index {
-                health.observed_lag(now)
-            } else {
-                Duration::ZERO
-            },
+            lag: self.lag_of(now, progress),
             last_heard,
             is_active: last_heard.is_some_and(|age| age < timeout),
             is_caught_up: health.lag(now) < timeout && !progress.is_repairing(),
@@ -94,6 +90,24 @@ impl Raft {
             is_repairing: progress.is_repairing(),
             disk_full: health.disk_full,
         })
+    }
+
+    /// The age of the first entry that a peer lacks. The rounds are only a fallback, because they
+    /// stand still on a slow link, and also count the time in which nothing was written.
+    fn lag_of(&self, now: Instant, progress: &Progress) -> Duration {
+        let matched = progress.matched();
+        if matched >= self.log.last().index {
+            return Duration::ZERO;
+        }
+        let rounds = progress.health.observed_lag(now);
+        let age = |index| Some(self.cluster_time(now).since(self.log.get(index)?.stamp));
+        match age(matched.next()) {
+            // This leader does not know the peer's log yet.
+            _ if matched == Index::ZERO => rounds,
+            Some(age) => age,
+            // The entry was trimmed, so it is older than the first that is left.
+            None => rounds.max(age(self.log.start().index.next()).unwrap_or_default()),
+        }
     }
 
     /// Whether `peer` could take over leadership: it responds, has disk space and has lost no

@@ -164,6 +164,10 @@ impl Command {
                     &format!("Demoted member {id} to learner"),
                     &json!({ "demoted": id }),
                 );
+                let others = cluster.members.iter().filter(|it| it.id != *id);
+                if others.filter(|it| !it.is_learner).count() < 3 {
+                    errln!("Warning: fewer than three voters are left, so none of them may fail");
+                }
                 Ok(())
             }
             Self::Switchover { members, yes } => {

@@ -4,9 +4,11 @@
 //! interruption.
 
 use std::collections::BTreeSet;
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use http::{Method, StatusCode};
+use quorate::admin::findings::assess;
 use quorate::admin::status::Roles;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -22,6 +24,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const TOO_OLD: &str = "a demotion needs quorate 0.5.0 on all members";
+const OVERTAKEN: &str = "another request has changed the members meanwhile";
 
 /// Member IDs.
 type Ids = BTreeSet<String>;
@@ -38,7 +41,7 @@ struct State {
     members: Vec<Member>,
     leader: String,
     roles: Roles,
-    /// The members that run and have caught up.
+    /// The members that run, have caught up and have disk space.
     ready: Ids,
 }
 
@@ -62,6 +65,9 @@ pub(crate) async fn run(client: &Client, wanted: &Ids, is_confirmed: bool) -> Re
 /// Returns the state in which nothing is left to do.
 async fn perform(client: &Client, before: &State, wanted: &Ids) -> Result<State> {
     for (step, id) in before.plan(wanted) {
+        if step == Step::Demote && !all_vote(client, wanted).await? {
+            return Err(Error::new(OVERTAKEN));
+        }
         errln!("{} {}", step.verb(), before.names([id]));
         if let Err(error) = step.request(client, id).await {
             // The response may have been lost, or an interrupted run may have got there first.
@@ -73,11 +79,21 @@ async fn perform(client: &Client, before: &State, wanted: &Ids) -> Result<State>
     }
     let after = State::settled(client, &Ids::new()).await?;
     if !after.plan(wanted).is_empty() {
-        return Err(Error::new(
-            "another request has changed the members meanwhile",
-        ));
+        return Err(Error::new(OVERTAKEN));
     }
     Ok(after)
+}
+
+/// Without this check, two opposite switchovers would demote each other's voters down to the last.
+async fn all_vote(client: &Client, wanted: &Ids) -> Result<bool> {
+    let members = client.members().await?;
+    let voters = members.into_iter().filter(|it| !it.is_learner);
+    if wanted.is_subset(&voters.map(|it| it.id).collect()) {
+        return Ok(true);
+    }
+    // That list may be from a member that lags.
+    let state = State::settled(client, &Ids::new()).await?;
+    Ok(wanted.is_subset(&state.roles.voters))
 }
 
 async fn interrupted(client: &Client, cause: &Error) -> Error {
@@ -124,12 +140,12 @@ impl State {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
             let cause = match Self::observe(client).await? {
-                None => "no leader responds".to_owned(),
+                None => "no leader responds at its client URL".to_owned(),
                 Some(state) if state.roles.changing => "a change is still in progress".to_owned(),
                 Some(state) if needed.is_subset(&state.ready) => return Ok(state),
                 Some(state) => {
                     let names = state.names(needed.difference(&state.ready));
-                    format!("not running, not caught up or out of disk space: {names}")
+                    format!("not reachable, not caught up or out of disk space: {names}")
                 }
             };
             if Instant::now() >= deadline {
@@ -146,16 +162,25 @@ impl State {
         let Some(status) = status.filter(|it| it.leader.as_ref() == Some(&it.id)) else {
             return Ok(None);
         };
-        let ready = status.peers.iter().filter(|it| it.ready_to_vote);
+        let caught_up = status.peers.iter().filter(|it| it.ready_to_vote);
+        let mut ready: Ids = caught_up
+            .map(|it| &it.id)
+            .chain([&status.id])
+            .cloned()
+            .collect();
+        // The leader learns of a crash only after a while, and of a full disk once a write fails.
+        for finding in assess(&survey) {
+            if let (true, "member" | "disk", Some(id)) =
+                (finding.unhealthy, finding.check, &finding.member)
+            {
+                ready.remove(id);
+            }
+        }
         Ok(Some(Self {
             members: survey.reports.iter().map(|it| it.member.clone()).collect(),
             leader: status.id.clone(),
             roles: status.roles.clone().ok_or_else(|| Error::new(TOO_OLD))?,
-            ready: ready
-                .map(|it| &it.id)
-                .chain([&status.id])
-                .cloned()
-                .collect(),
+            ready,
         }))
     }
 
@@ -192,18 +217,19 @@ impl State {
                 all / 2 + 1
             );
         }
-        if is_confirmed || !self.lowers_voters(wanted) {
+        let (from, to) = (voters.len(), wanted.len());
+        let must_ask = self.lowers_voters(wanted) || to < from && io::stdin().is_terminal();
+        if is_confirmed || !must_ask {
             return Ok(());
         }
-        let (from, to) = (voters.len(), wanted.len());
         confirm(
             &format!("Lower the number of voters from {from} to {to}?"),
             "changed",
         )
     }
 
-    /// An interrupted exchange of voters leaves extra ones too, and must continue without a
-    /// question. Below three voters no member may fail, so that always gets one.
+    /// An interrupted exchange of voters leaves extra ones too, and a script must be able to
+    /// continue it without a question. Below three voters no member may fail, so that always asks.
     fn lowers_voters(&self, wanted: &Ids) -> bool {
         let (voters, count) = (&self.roles.voters, wanted.len());
         let may_exchange_one = voters.len() == count + 1 && wanted.is_subset(voters);

@@ -139,6 +139,37 @@ def a_switchover_loses_nothing_also_when_killed_at_each_step(server, link):
         print(f"14 switchovers, {len(written)} writes; the longest took {max(pauses) * 1e3:.0f} ms")
 
 
+def opposite_switchovers_leave_three_voters(server, link):
+    with Sites(server, link) as sites, ThreadPoolExecutor(2) as threads:
+        for name in SECOND:
+            sites.ctl("member", "promote", name)
+        assert "switchover" in sites.ctl("doctor", succeeds=None).stdout
+
+        def switch(voters):
+            return sites.ctl("member", "switchover", *voters, succeeds=None).stderr
+
+        outputs = list(threads.map(switch, [FIRST, SECOND]))
+        assert len(sites.voters()) >= 3, outputs
+
+
+def a_learner_that_is_down_lags_and_prevents_a_switchover(server, link):
+    with Sites(server, link) as sites:
+        sites["b3"].stop()
+        assert "b3" in sites.ctl("member", "switchover", *SECOND, succeeds=False).stderr
+        equal(sites.voters(), FIRST)
+        leader = next(filter(Member.is_leader, sites.members.values()))
+
+        def lag():
+            metrics = leader.send("GET", "/metrics").text
+            return float(re.search(r'follower_lag_seconds{peer="b3"} (.*)', metrics)[1])
+
+        leader.call("kv/put", key=b64("missed"))
+        first = eventually("a lag", lag)
+        eventually("a growing lag", lambda: lag() > first + 1)
+        sites["b3"].start()
+        eventually("no lag", lambda: lag() == 0)
+
+
 def a_site_that_was_cut_off_stops_and_keeps_its_writes(server, link):
     with Sites(server, link) as sites:
         link.cut.set()
@@ -204,6 +235,8 @@ if __name__ == "__main__":
     cases = [
         the_runbooks_work_as_printed,
         a_switchover_loses_nothing_also_when_killed_at_each_step,
+        opposite_switchovers_leave_three_voters,
+        a_learner_that_is_down_lags_and_prevents_a_switchover,
         a_site_that_was_cut_off_stops_and_keeps_its_writes,
         a_site_that_was_down_stops_after_its_start,
         forcing_a_live_learner_without_the_id_stops_nothing,

@@ -76,7 +76,8 @@ fn old_cluster(survey: &Survey) -> Option<Finding> {
         .running()
         .find(|(_, it)| it.old_cluster_runs == Some(true))?;
     let (name, (id, _)) = (member.label(), status.forced_from.as_ref()?);
-    let cause = format!("the old cluster still runs: a member of {id} has just dialed {name}");
+    let cause =
+        format!("the old cluster still runs, or did so seconds ago: {id} has dialed {name}");
     let mut fix = Advice::StopOneCluster.with(format!(
         "unless this is a rehearsal, stop the old members. From 0.5.0 on they stop by themselves \
          if the member that was forced runs with --replaces-cluster {id}"
@@ -108,7 +109,7 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
         }
         _ => link.and_then(|link| behind(name, link)),
     };
-    let problem = match &report.state {
+    let mut problem = match &report.state {
         State::Unreachable { error, tls_fix } => {
             unreachable_member(survey, &report.member, error, *tls_fix)
         }
@@ -172,6 +173,9 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
             None => return Some(Finding::ok("member", format!("{name} is running"))),
         },
     };
+    if let Some(seconds) = link.and_then(|it| it.lag_seconds).filter(|&it| it >= 1.0) {
+        problem.message += &format!("; it lacks the writes of the last {seconds:.0} s");
+    }
     Some(problem.unhealthy())
 }
 
@@ -182,9 +186,6 @@ fn behind(name: &str, link: &PeerLink) -> Option<Finding> {
         return None;
     }
     let mut cause = format!("{name} is {entries} log entries behind the leader");
-    if seconds >= 1.0 {
-        cause += &format!(", or {seconds:.0} s");
-    }
     if is_receiving {
         cause += "; it is receiving a snapshot";
     }
@@ -481,7 +482,7 @@ mod tests {
             (
                 State::NotQueried,
                 json!({ "lagSeconds": 31 }),
-                Some("or 31 s"),
+                Some("last 31 s"),
             ),
             (
                 State::NotQueried,

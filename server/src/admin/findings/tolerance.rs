@@ -64,8 +64,18 @@ pub(super) fn check(survey: &Survey, findings: &[Finding]) -> Option<Finding> {
 /// A small cluster may be intended, and a member that is down has its own finding.
 pub(super) fn note(survey: &Survey, findings: &[Finding]) -> Option<Note> {
     let is_reported = findings.iter().any(|it| it.check == "tolerance");
-    let tolerance = tolerance(survey, findings).filter(|_| !is_reported)?;
-    Some(Note::new("tolerance", tolerance.to_string()))
+    let tolerance = tolerance(survey, findings)?;
+    if !is_reported {
+        return Some(Note::new("tolerance", tolerance.to_string()));
+    }
+    let voters = tolerance.voters;
+    (voters > 2 && voters.is_multiple_of(2)).then(|| {
+        let text = format!(
+            "{voters} voters stop if they are split in half; if a switchover was interrupted, run \
+             it again"
+        );
+        Note::new("tolerance", text)
+    })
 }
 
 /// The member list shows a new voter as one before it has caught up, but the leader's log does not.
