@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 
 use super::backup::{REPAIR, age};
 use super::finding::{Advice, Finding, Fix};
-use super::survey::{Member, Survey};
+use super::survey::{Member, State, Survey};
 use super::text::duration;
 use crate::admin::status::MemberStatus;
 
@@ -108,7 +108,8 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     }
     if !survey.has_majority() {
         let best = replaced(survey, timelines).or_else(|| best_copy(survey, timelines, restore));
-        findings.extend(best.map(|best| unranked_member(survey).unwrap_or(best)));
+        let unranked = unranked_member(survey).or_else(|| unlisted_survivor(survey));
+        findings.extend(best.map(|best| unranked.unwrap_or(best)));
         let test = restore.map(|_| restorable(survey, &[], restore));
         findings.extend(test.filter(|it| it.fix.is_some()));
         return findings;
@@ -272,6 +273,20 @@ fn unranked_member(survey: &Survey) -> Option<Finding> {
     Some(Finding::unknown("recovery", cause, Advice::Wait.with(fix)))
 }
 
+/// The same for a member that is connected to a survivor, but was not asked. A survivor that has
+/// crashed may not have applied the client URLs of the others.
+fn unlisted_survivor(survey: &Survey) -> Option<Finding> {
+    let has_url = |id: &str| {
+        let mut reports = survey.reports.iter();
+        reports.any(|it| it.member.id == id && !matches!(it.state, State::Unstarted))
+    };
+    let mut links = survey.running().flat_map(|(_, status)| &status.peers);
+    let id = &links.find(|it| it.connected && !has_url(&it.id))?.id;
+    let cause = format!("the survivors were not ranked: {id} runs, but its client URL is unknown");
+    let fix = Advice::CorrectEndpoints.with("name every member that runs in --endpoints");
+    Some(Finding::unknown("recovery", cause, fix))
+}
+
 /// A finding to show in place of [`best_copy`] if the backup has a newer timeline of another
 /// cluster. The survivors have then probably returned after a recovery, and lack the writes of the
 /// cluster that replaced theirs.
@@ -384,6 +399,21 @@ mod tests {
 
     use super::super::survey::Report;
     use super::*;
+
+    #[test]
+    fn no_survivor_is_named_while_a_connected_one_was_not_asked() {
+        for (connected, expected) in [(true, "not ranked"), (false, "most complete log")] {
+            let status = json!({
+                "lastTerm": 1, "lastIndex": 1, "lastVoters": ["a"],
+                "peers": [{ "id": "c", "connected": connected }],
+            });
+            let survey = Survey {
+                reports: vec![Report::of(json!({ "id": "b" }), status, None)],
+                ..Survey::default()
+            };
+            assert!(check(&survey)[0].message.contains(expected), "{expected}");
+        }
+    }
 
     #[test]
     fn a_timeline_that_lacks_writes_is_not_restored() {
