@@ -177,6 +177,10 @@ impl Raft {
     pub(super) fn become_follower(&mut self, now: Instant, term: Term) {
         assert!(term >= self.hard_state.term, "the term falls to {term}");
         if term > self.hard_state.term {
+            // The candidate can win without this member's vote. A hurried campaign would depose it.
+            if self.is_hurrying(now) {
+                self.wait_for_candidate(now);
+            }
             self.enter_term(HardState { term, vote: None });
         }
         self.last_contact = self.quorum_responded(now).or(self.last_contact);

@@ -104,6 +104,11 @@ impl Raft {
         if candidate < self.id || last > self.log.last() {
             self.become_follower(now, self.hard_state.term);
         }
+        self.wait_for_candidate(now);
+    }
+
+    /// Puts off this member's own campaign until another has had the time to win.
+    pub(super) fn wait_for_candidate(&mut self, now: Instant) {
         // The heartbeat interval allows for the sync of its vote.
         let pause = self.config.heartbeat_interval + self.turns_of(|_| true);
         self.timers.set(
