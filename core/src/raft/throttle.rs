@@ -69,6 +69,12 @@ impl Raft {
         else {
             return;
         };
+        // Tests advance cluster time, while clients may be unable to renew their TTLs. So they take
+        // only the last election timeout of the wait, and the rest counts as an outage.
+        let timeout = self.config.election_timeout;
+        if !self.slow_backoff.allows(now + timeout, since) {
+            return;
+        }
         // A test from an earlier period of throttling does not count.
         let test = leadership.throttle_test.filter(|it| it.appended >= since);
         // Without a test yet, every peer that could lead passes, since `None` is the lowest value.
@@ -79,12 +85,11 @@ impl Raft {
         if !self.is_quorum(has_passed) {
             return;
         }
-        let timeout = self.config.election_timeout;
         let delay_max = timeout / 2 + self.config.heartbeat_interval;
         let prompt = test.filter(|it| now.since(it.appended) <= delay_max);
         // A late acknowledgement restarts the series.
         let passing_since = prompt.map_or(now, |it| it.passing_since);
-        let next = if self.slow_backoff.allows(now, passing_since) {
+        let next = if now.since(passing_since) >= timeout {
             self.transfer_to_best_voter(now);
             None
         } else {
