@@ -25,7 +25,7 @@ use crate::raft::role::RoleState;
 use crate::raft::{Message, MessageBody, Raft};
 use crate::time::Instant;
 
-/// What a peer has shown to be on its disk since this process started.
+/// The durable state that a peer has reported since this process started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerDurability {
     term: Term,

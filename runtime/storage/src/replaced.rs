@@ -32,7 +32,7 @@ pub fn check(layout: &Layout) -> Result<(), StartError> {
     Err(StartError::io("start on", layout.path(), cause))
 }
 
-/// What has happened, and the operator's choices. `None` is a successor whose file is unreadable.
+/// The error text, with the operator's choices. `None` is a successor whose file is unreadable.
 #[must_use]
 pub fn explain(successor: Option<&Successor>) -> String {
     let successor = successor.map_or_else(

@@ -1,4 +1,4 @@
-//! What a span says about its request. That is never a key, a value, a user or an error's text,
+//! The attributes of a request's span. They never hold a key, a value, a user or an error's text,
 //! because a collector has other readers than the store. Names follow OpenTelemetry's conventions.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
