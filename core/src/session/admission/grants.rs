@@ -39,7 +39,8 @@ impl<H: Clone, W> Admission<H, W> {
         // Waiting costs the memory that the request holds, and the body that arrives meanwhile.
         // HTTP/1 leaves that body in the socket.
         let is_buffered = is_upload && connection.is_multiplexed;
-        let buffered = (bytes / BODY_COPIES).min(self.stream_window()) * usize::from(is_buffered);
+        let buffered =
+            (bytes / BODY_COPIES).min(connection.stream_window) * usize::from(is_buffered);
         // A large result that only needs a little more to be sent is about to free its memory.
         let is_finishing = kind == ChargeKind::Brief
             && !account.is_lasting

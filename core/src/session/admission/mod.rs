@@ -195,6 +195,8 @@ struct Connection {
     completed: usize,
     /// Whether it has a [`StreamLimit`].
     has_share: bool,
+    /// The flow-control window with which its streams begin.
+    stream_window: usize,
     /// Whether its requests had reached that limit at the last poll.
     is_at_limit: bool,
     /// See [`Admission::has_waited_for_leader`].
@@ -285,6 +287,7 @@ impl<H: Clone, W> Admission<H, W> {
             keepalive_streams: 0,
             completed: 0,
             has_share: false,
+            stream_window: self.stream_window(),
             is_at_limit: false,
             failing_until: Instant::default(),
             is_guest: true,

@@ -22,6 +22,9 @@ pub(super) const BURST_REQUESTS: usize = 8;
 /// The smallest share. It is above [`BURST_REQUESTS`], so that a connection can earn a larger one.
 const SHARE_MIN: usize = 32;
 
+/// The narrowest first window of a stream, which is one frame.
+const WINDOW_BYTES_MIN: usize = 16 << 10;
+
 /// The share that a connection need not earn. Beyond it, it may open up to twice as many calls as
 /// it has completed in this period or in the previous one.
 const UNEARNED_SHARE_MAX: usize = 128;
@@ -208,6 +211,18 @@ impl Connection {
 }
 
 impl<H: Clone, W> Admission<H, W> {
+    /// Chooses the first window for the streams of a new HTTP/2 connection. Among many connections,
+    /// even the smallest shares would invite more input than can wait, so the window narrows. That
+    /// costs a larger upload one round trip.
+    pub fn assign_window(&mut self, connection: AccountId) -> usize {
+        let stream_bytes = self.level(4) / (UNEARNED_SHARE_MAX * (self.shares.sharing + 1));
+        let window = stream_bytes
+            .saturating_sub(REQUEST_BYTES)
+            .clamp(WINDOW_BYTES_MIN, self.stream_window());
+        self.connection_mut(connection).stream_window = window;
+        window
+    }
+
     /// Records that a request may stay open for as long as its client or an operator's rule wants.
     pub fn set_lasting(&mut self, id: AccountId) {
         let was_lasting = core::mem::replace(&mut self.accounts[id.0].is_lasting, true);

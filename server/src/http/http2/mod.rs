@@ -72,7 +72,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let mut stop = session.service.stop.clone();
     let record = connection.record();
     record.set_multiplexed();
-    let window = u32::try_from(record.update(|core, _| core.stream_window()))?;
+    let window = u32::try_from(record.update(|core, id| core.assign_window(id)))?;
     let socket = PacedStream::new(stream, &connection);
     // Java's `HttpClient` fails a call beyond the limit, where gRPC libraries queue it. So a
     // general HTTP client gets a share only if it turns out to speak gRPC.

@@ -35,6 +35,18 @@ async fn a_burst_beyond_the_budget_succeeds_beside_more_watches_than_the_share()
 }
 
 #[tokio::test]
+async fn uploads_on_many_connections_wait_for_each_other() {
+    let member = Cluster::start(1, &["--client-memory-bytes=128MiB"]).await;
+    let clients = Vec::from_iter((0..40).map(|_| connect(member.addresses()[0])));
+    join_all(clients.iter().map(|it| put(it, "key", ""))).await;
+    let value = "x".repeat(150_000);
+    let callers = clients.iter().cycle().take(40 * 32);
+    join_all(callers.map(|it| put(it, "key", &value))).await;
+    let stored = get(&clients[0], "key").await.expect("the key");
+    assert_eq!(stored.version, 40 * 33);
+}
+
+#[tokio::test]
 async fn a_stream_beyond_the_announced_limit_is_served() {
     let member = Cluster::start(1, &[SMALLEST_BUDGET]).await;
     let mut connection = Connection::open(member.addresses()[0]).await;

@@ -30,6 +30,8 @@ pub(super) struct Client {
     /// Whether it starts queued calls only when a stream has ended, as gRPC's C core does.
     pub ignores_raises: bool,
     pub may_start: bool,
+    /// The first window of its streams, once it has connected.
+    pub window_bytes: usize,
     pub connection: Option<Connection>,
     /// By direction, the streams that have something to move, in the order of their turns.
     pub turns: [VecDeque<AccountId>; 2],
@@ -59,6 +61,7 @@ impl Client {
             is_sequential: draw.percent(30),
             ignores_raises: draw.percent(30),
             may_start: true,
+            window_bytes: 0,
             connection: None,
             turns: Default::default(),
         }
@@ -86,6 +89,16 @@ impl Scenario {
             ));
             return Self {
                 budget_bytes: 2 << 30,
+                is_limit_fixed: false,
+                clients,
+            };
+        }
+        if draw.one_in(10) {
+            // With full windows, even the smallest shares of so many would exceed the budget.
+            let upload = |_| Client::new(vec![Call::Put(200_000); 40], FAST, draw);
+            clients.extend((0..40).map(upload));
+            return Self {
+                budget_bytes: 128 << 20,
                 is_limit_fixed: false,
                 clients,
             };

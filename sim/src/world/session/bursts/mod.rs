@@ -138,6 +138,7 @@ impl Drill {
         let admission = &mut self.admission;
         let account = admission.open_connection(self.now, &client.to_string().into(), ());
         admission.set_multiplexed(account);
+        self.clients[client].window_bytes = admission.assign_window(account);
         self.clients[client].may_start = true;
         let mut limit =
             (!self.is_limit_fixed).then(|| StreamLimit::new(admission, account, STREAMS_MAX));

@@ -101,7 +101,7 @@ impl Drill {
         while left > 0
             && let Some(id) = self.clients[client].turns[direction as usize].pop_front()
         {
-            let window = self.admission.stream_window();
+            let window = self.clients[client].window_bytes;
             let stream = self.stream(id);
             if stream.buffered >= window {
                 stream.is_window_shut = true;
