@@ -7,5 +7,6 @@ mod mixed;
 mod overload;
 mod purge;
 mod requests;
+mod space;
 mod test_store;
 mod work;
