@@ -2,6 +2,7 @@
 //! here, decides which clients wait or are evicted; [`Budget`] gives it the time and carries out
 //! its decisions. A *slot* is the permit for one open connection.
 
+use std::future::pending;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -17,7 +18,7 @@ use quorate_core::session::{
 use quorate_runtime::{FairSemaphore, Node};
 use quorate_storage::metrics;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::account::Holder;
 use super::charge::Waiter;
@@ -233,13 +234,21 @@ impl Budget {
     /// Passes the time and the measured memory to core. Never returns.
     pub(crate) async fn run(&self) {
         loop {
-            let _ = timeout(MEASURE_INTERVAL, self.strained.notified()).await;
+            self.wait(MEASURE_INTERVAL, self.strained.notified()).await;
             self.measure();
             while self.update(|core| core.is_strained()) {
-                sleep(POLL_INTERVAL).await;
+                self.wait(POLL_INTERVAL, pending()).await;
                 self.measure();
             }
         }
+    }
+
+    /// Waits up to `longest` for `event`, and tells core by how much this task overslept.
+    async fn wait(&self, longest: Duration, event: impl Future<Output = ()>) {
+        let began = Instant::now();
+        let _ = timeout(longest, event).await;
+        let lag = began.elapsed().saturating_sub(longest);
+        lock(&self.core).record_lag(self.now(), lag);
     }
 
     #[inline(never)] // `benches/instructions.py` finds periodic work by name.

@@ -144,6 +144,8 @@ pub struct Admission<H, W> {
     burst_turn_at: Instant,
     /// When the first charge of each lane was last granted.
     lanes_moved_at: BTreeMap<Lane, Instant>,
+    /// See [`Self::record_lag`].
+    overloaded_at: Instant,
     shares: streams::Shares,
     timers: eviction::Timers,
     backstop: backstop::Backstop,
@@ -267,6 +269,7 @@ impl<H: Clone, W> Admission<H, W> {
             upload_at: Instant::default(),
             burst_turn_at: Instant::default(),
             lanes_moved_at: BTreeMap::new(),
+            overloaded_at: Instant::default(),
             shares: streams::Shares::default(),
             timers: eviction::Timers::default(),
             backstop: backstop::Backstop::default(),

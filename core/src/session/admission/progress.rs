@@ -23,6 +23,10 @@ pub const RATE_MIN: u64 = 16 << 10;
 /// write after 7 s.
 pub const WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// A member is overloaded if its tasks run this late. It serves each connection once in that time,
+/// so the rate of a transfer then says little about the client.
+const LAG_MAX: Duration = Duration::from_secs(1);
+
 /// A direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -105,17 +109,25 @@ impl<H: Clone, W> Admission<H, W> {
         flow.at = now;
     }
 
-    /// Decides whether a body or response whose time is up gets more, because it shares a link that
-    /// has kept up [`RATE_MIN`].
+    /// Records how late a timer has fired on the threads that serve the connections.
+    pub fn record_lag(&mut self, now: Instant, lag: Duration) {
+        if lag >= LAG_MAX {
+            self.overloaded_at = now;
+        }
+    }
+
+    /// Decides whether a body or response whose time is up gets more: because it shares a link that
+    /// has kept up [`RATE_MIN`], or because the member itself was overloaded during that time.
     pub fn extend_transfer(&mut self, now: Instant, id: AccountId) -> bool {
         let Some((mut transfer, flow)) = self.awaited_turn(&self.accounts[id.0]) else {
             return false;
         };
         let due = RATE_MIN * now.since(transfer.period.at).as_secs();
         let has_kept_up = flow.bytes - transfer.period.bytes >= due;
+        let was_overloaded = self.overloaded_at > transfer.period.at;
         transfer.period = Flow { at: now, ..flow };
         self.accounts[id.0].transfer = Some(transfer);
-        has_kept_up && now.since(flow.at) < WAIT_MAX
+        was_overloaded || has_kept_up && now.since(flow.at) < WAIT_MAX
     }
 
     /// Whether a charge without a deadline waits for another [`WAIT_MAX`], because its lane moves,
@@ -204,6 +216,27 @@ mod tests {
             admission.record_flow(now, connection, direction, bytes_per_second);
             !admission.poll(now).is_empty()
         })
+    }
+
+    #[test]
+    fn an_overload_gives_a_slow_body_one_more_period_unless_it_is_a_guests() {
+        let at = |seconds| Instant::default() + Duration::from_secs(seconds);
+        for (is_guest, lag, is_extended) in [
+            (false, LAG_MAX, true),
+            (false, LAG_MAX / 2, false),
+            (true, LAG_MAX, false),
+        ] {
+            let mut admission = Admission::<(), ()>::new(16 << 20, Duration::ZERO);
+            let connection = admission.open_connection(at(0), &"writer".into(), ());
+            if !is_guest {
+                admission.trust(connection, None);
+            }
+            let body = admission.open_request(connection, ());
+            admission.await_transfer(at(0), body, Direction::Input);
+            admission.record_lag(at(10), lag);
+            assert_eq!(admission.extend_transfer(at(30), body), is_extended);
+            assert!(!admission.extend_transfer(at(60), body));
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use quorate_core::Duration;
 use quorate_core::session::{AccountId, StreamLimit};
 
 use crate::rng::Draw;
@@ -50,6 +51,8 @@ pub(super) struct Connection {
 pub(super) struct Scenario {
     pub budget_bytes: usize,
     pub is_limit_fixed: bool,
+    /// How late the member runs each tick.
+    pub lag: Duration,
     pub clients: Vec<Client>,
 }
 
@@ -77,6 +80,7 @@ impl Scenario {
             return Self {
                 budget_bytes: 16 << 20,
                 is_limit_fixed: true,
+                lag: Duration::ZERO,
                 clients,
             };
         }
@@ -90,6 +94,17 @@ impl Scenario {
             return Self {
                 budget_bytes: 2 << 30,
                 is_limit_fixed: false,
+                lag: Duration::ZERO,
+                clients,
+            };
+        }
+        if draw.one_in(10) {
+            // The member is so overloaded that it reads less than the lowest rate that it demands.
+            clients.push(Client::new(vec![Call::Put(200_000); 20], 64 << 10, draw));
+            return Self {
+                budget_bytes: 2 << 30,
+                is_limit_fixed: true,
+                lag: Duration::from_secs(8),
                 clients,
             };
         }
@@ -100,6 +115,7 @@ impl Scenario {
             return Self {
                 budget_bytes: 128 << 20,
                 is_limit_fixed: false,
+                lag: Duration::ZERO,
                 clients,
             };
         }
@@ -123,6 +139,7 @@ impl Scenario {
             // The defaults for 256 MiB, 512 MiB and 8 GiB of memory.
             budget_bytes: *draw.pick(&[64, 128, 2_048]) << 20,
             is_limit_fixed: false,
+            lag: Duration::ZERO,
             clients,
         }
     }

@@ -36,6 +36,7 @@ struct Drill {
     window: FairQueue<usize, AccountId>,
     members: usize,
     is_limit_fixed: bool,
+    lag: Duration,
     clients: Vec<Client>,
     streams: BTreeMap<AccountId, Stream>,
     /// The uncommitted writes, each with its size.
@@ -53,6 +54,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
         window: FairQueue::new(shared, spare, usize::MAX),
         members: *draw.pick(&[1, 3, 5]),
         is_limit_fixed: scenario.is_limit_fixed,
+        lag: scenario.lag,
         clients: scenario.clients,
         streams: BTreeMap::new(),
         log: VecDeque::new(),
@@ -80,7 +82,8 @@ impl Drill {
     }
 
     fn tick(&mut self, is_paused: bool) -> Verdict {
-        self.now = self.now + TICK;
+        self.now = self.now + TICK + self.lag;
+        self.admission.record_lag(self.now, self.lag);
         let bystander = &mut self.clients[BYSTANDER];
         if bystander.connection.as_ref().is_none_or(|it| it.open == 0) {
             bystander.queued.push_back(Call::Put(100_000));
