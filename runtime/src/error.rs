@@ -1,14 +1,26 @@
 //! Errors that prevent a member from starting, or stop a running one.
 
 pub use quorate_storage::error::{Damage, StartError};
+use quorate_storage::replaced::{Successor, explain};
 use thiserror::Error;
+
+/// Why a running member stopped with an error. It succeeds [`Fatal`], which cannot gain variants.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum StopError {
+    /// The member's storage or one of its threads failed.
+    #[error(transparent)]
+    Fatal(#[from] Fatal),
+    /// Another cluster has replaced the member's. Its data is kept, but it does not start again.
+    #[error("{}", explain(Some(.0)))]
+    Replaced(Successor),
+}
 
 /// Why a running member stopped by itself. The next start verifies its files.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Fatal {
     /// A WAL write or sync failed. It must not be retried, because the state on disk is unknown.
-    /// Or files are corrupt or missing at a stop, and cannot be repaired. Or another cluster has
-    /// replaced this one, which [`Node::replaced_by`](crate::Node::replaced_by) tells apart.
+    /// Or files are corrupt or missing at a stop, and cannot be repaired.
     #[error("{0}")]
     Log(String),
     /// A thread panicked, which is a bug. The member stops rather than run without that thread.

@@ -79,7 +79,7 @@ mod workers;
 #[doc(hidden)]
 pub use compat::{Names, News, is_born};
 pub use config::{ExtendedOptions, Options};
-pub use error::{Damage, Fatal, StartError};
+pub use error::{Damage, Fatal, StartError, StopError};
 pub use lifecycle::{Running, start, start_with};
 pub use mailbox::LazyRead;
 pub use mailbox::unread::UnreadMeter;
@@ -95,6 +95,7 @@ pub use node::v3::{V3Error, V3Response};
 pub use node::watch_stream::{WatchChannel, WatchStream};
 pub use node::{Node, WatchError};
 pub use quorate_storage::log_batch::{LogBatch, LogPosition};
+pub use quorate_storage::replaced::Successor;
 pub use quorate_util::{DnsCache, LogThrottle};
 pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};

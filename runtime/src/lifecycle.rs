@@ -28,7 +28,7 @@ use tracing::{error, info};
 use crate::cluster::{self, Peers, StartContext};
 use crate::config::{ExtendedOptions, Options};
 use crate::driver::{Driver, STOP_TIMEOUT, Stopped, policy};
-use crate::error::{Fatal, StartError};
+use crate::error::{Fatal, StartError, StopError};
 use crate::identity::cluster_secret;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::recovered_auth::RecoveredAuth;
@@ -128,7 +128,7 @@ pub(crate) async fn start_in(
 #[derive(Debug)]
 pub struct Running {
     inbox: Arc<Inbox<Mail>>,
-    end: oneshot::Receiver<Result<(), Fatal>>,
+    end: oneshot::Receiver<Result<(), StopError>>,
 }
 
 impl Running {
@@ -140,13 +140,22 @@ impl Running {
     ///
     /// # Panics
     /// If called again after it has returned.
+    pub async fn wait(&mut self) -> Result<(), StopError> {
+        (&mut self.end).await.map_err(|_| Fatal::Panic {
+            thread: "quorate",
+            message: "it exited without a result".to_owned(),
+        })?
+    }
+
+    /// Like [`Running::wait`], with the older error type.
+    ///
+    /// # Errors
+    /// The error that stopped the member. One that [`Fatal`] lacks becomes [`Fatal::Log`].
+    ///
+    /// # Panics
+    /// If called after either has returned.
     pub async fn ended(&mut self) -> Result<(), Fatal> {
-        (&mut self.end).await.unwrap_or_else(|_| {
-            Err(Fatal::Panic {
-                thread: "quorate",
-                message: "it exited without a result".to_owned(),
-            })
-        })
+        Ok(self.wait().await?)
     }
 
     /// Begins a graceful shutdown: finish pending requests, then write a final checkpoint.
@@ -186,7 +195,7 @@ fn member_main(
     inbox: &Arc<Inbox<Mail>>,
     runtime: &Handle,
     started: oneshot::Sender<Result<Node, StartError>>,
-) -> Result<(), Fatal> {
+) -> Result<(), StopError> {
     // The port refuses peers until the directory is open, because silence would look like a
     // firewall. Any access to the disk can block, so this comes before the first.
     let port = StartingPort::open(&options.peer_listen);
@@ -308,7 +317,7 @@ fn run(
     workers: Workers,
     changes: watch::Sender<()>,
     runtime: &Handle,
-) -> Result<(), Fatal> {
+) -> Result<(), StopError> {
     let mut transfer = TransferLimits::default();
     transfer.history_bytes_max = extended.snapshot_history_bytes.unwrap_or(u64::MAX);
     let policies = Policies {
@@ -353,7 +362,7 @@ fn run(
         }),
     ];
 
-    let mut result = {
+    let mut result: Result<(), StopError> = {
         let (shared, workers) = (Arc::clone(shared), workers.clone());
         catch_panic("driver", || {
             let mut cluster = ClusterOptions::new(cluster_secret());
@@ -427,7 +436,8 @@ fn run(
         || is_repairing(&result) && wait_for_threads(&threads, STOP_TIMEOUT)
     {
         for thread in threads {
-            result = result.and(thread.join().expect("a worker's panic is caught in it"));
+            let joined = thread.join().expect("a worker's panic is caught in it");
+            result = result.and(joined.map_err(StopError::Fatal));
         }
         drop(data_dir);
     } else {
@@ -435,7 +445,7 @@ fn run(
         // The thread may still write, so keep the directory locked until the process exits.
         mem::forget(data_dir);
         if is_repairing(&result) {
-            result = Err(unrepaired("the repair of its files timed out"));
+            result = Err(unrepaired("the repair of its files timed out").into());
         }
     }
     info!("stopped");
@@ -448,7 +458,7 @@ fn unrepaired(what: &str) -> Fatal {
     ))
 }
 
-fn run_as_task(driver: Driver, runtime: &Handle) -> Result<Option<Stopped>, Fatal> {
+fn run_as_task(driver: Driver, runtime: &Handle) -> Result<Option<Stopped>, StopError> {
     match runtime.block_on(runtime.spawn(driver.run())) {
         Ok(result) => result.map(Some),
         Err(error) if error.is_panic() => panic::resume_unwind(error.into_panic()),
@@ -497,16 +507,14 @@ fn spawn(
         .expect("the system gives a member its threads")
 }
 
-fn catch_panic(
+fn catch_panic<E: From<Fatal>>(
     thread: &'static str,
-    body: impl FnOnce() -> Result<(), Fatal>,
-) -> Result<(), Fatal> {
+    body: impl FnOnce() -> Result<(), E>,
+) -> Result<(), E> {
     // Unwind safety: unwinding drops what the body owned, and the member then stops.
     panic::catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|panic| {
-        Err(Fatal::Panic {
-            thread,
-            message: panic_message(&*panic),
-        })
+        let message = panic_message(&*panic);
+        Err(Fatal::Panic { thread, message }.into())
     })
 }
 

@@ -14,7 +14,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use super::Driver;
-use crate::error::Fatal;
+use crate::error::StopError;
 use crate::transport::Transport;
 
 /// The longest sleep of the task. It stands in for a missing or very distant deadline.
@@ -28,7 +28,7 @@ pub(crate) type Stopped = (Replica, Option<Transport>);
 
 impl Driver {
     /// Blocks until the replica has shut down. A fatal error drops it with its remaining outputs.
-    pub(crate) fn run_blocking(mut self) -> Result<Stopped, Fatal> {
+    pub(crate) fn run_blocking(mut self) -> Result<Stopped, StopError> {
         let mut batch = Vec::new();
         while !self.round(&mut batch)? {
             let until = self.deadline().and_then(|at| self.clock.std_instant(at));
@@ -38,7 +38,7 @@ impl Driver {
     }
 
     /// Like [`Driver::run_blocking`], but lets other tasks run between rounds.
-    pub(crate) async fn run(mut self) -> Result<Stopped, Fatal> {
+    pub(crate) async fn run(mut self) -> Result<Stopped, StopError> {
         let mut batch = Vec::new();
         let mut timer = pin!(sleep(Duration::ZERO));
         while !self.round(&mut batch)? {

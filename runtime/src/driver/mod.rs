@@ -31,9 +31,8 @@ use tokio::sync::{oneshot, watch};
 use tracing::{error, info, warn};
 
 use crate::cluster::Peers;
-use crate::compat;
 use crate::config::Options;
-use crate::error::Fatal;
+use crate::error::{Fatal, StopError};
 use crate::mailbox::watcher::{Notice, WatchEnd};
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::gauge;
@@ -160,14 +159,14 @@ impl Driver {
 
     /// Steps the replica with a batch of mail and its due timers, then dispatches its outputs.
     /// Returns whether shutdown is complete.
-    fn round(&mut self, batch: &mut Vec<Mail>) -> Result<bool, Fatal> {
+    fn round(&mut self, batch: &mut Vec<Mail>) -> Result<bool, StopError> {
         let now = self.clock.now();
         for mail in batch.drain(..) {
             self.handle_mail(now, mail)?;
         }
         // No output leaves after the notice. To Raft, this is a crash.
         if let Some(successor) = self.shared.successor.get() {
-            return Err(compat::replaced(successor));
+            return Err(StopError::Replaced(successor.clone()));
         }
         self.send_reports(now);
         if self.replica.deadline().is_some_and(|at| at <= now) {
@@ -195,7 +194,7 @@ impl Driver {
             .then_some(2 * self.round_max);
         let took = self.clock.now().since(now);
         self.shared.metrics.round_ended(took, heartbeat_interval);
-        self.is_shutdown_complete(now)
+        Ok(self.is_shutdown_complete(now)?)
     }
 
     /// Builds each kind of report at most once per round, and sends it to all who requested it.

@@ -93,12 +93,6 @@ impl Node {
         self.shared.is_removed.load(Ordering::SeqCst)
     }
 
-    /// The ID of the cluster that has replaced this member's. It then stops with an error.
-    #[must_use]
-    pub fn replaced_by(&self) -> Option<u64> {
-        self.shared.successor.get().map(|it| it.cluster_id)
-    }
-
     /// Adds a member and returns its ID. It becomes a voter once it has started and caught up,
     /// unless `learner` is set.
     ///

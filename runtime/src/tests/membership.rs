@@ -8,7 +8,7 @@ use quorate_core::wal::metadata_file;
 use quorate_harness::free_address;
 
 use super::*;
-use crate::{PeerError, PeerErrorKind};
+use crate::{PeerError, PeerErrorKind, StopError};
 use quorate_storage::files::Directory;
 
 struct Host {
@@ -278,6 +278,22 @@ async fn a_force_flag_left_in_place_does_not_split_the_regrown_cluster() {
         assert_eq!(a.node().cluster_id() == b.node().cluster_id(), stays);
         a.wait_for_key("/first").await;
     }
+}
+
+#[tokio::test]
+async fn a_replaced_member_reports_its_successor() {
+    let mut a = Host::first("a").await;
+    let mut b = a.add(Host::new("b")).await;
+    a.kill().await;
+    a.extended.force_new_cluster = true;
+    a.extended.replaces_cluster = Some(b.node().cluster_id());
+    a.start().await;
+    let (_node, mut running) = b.member.take().expect("the member was running");
+    let ended = timeout(TIMEOUT, running.wait()).await;
+    let Ok(Err(StopError::Replaced(successor))) = ended else {
+        panic!("{ended:?}");
+    };
+    assert_eq!(successor.cluster_id, a.node().cluster_id());
 }
 
 #[tokio::test]

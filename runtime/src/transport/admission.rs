@@ -76,10 +76,8 @@ impl Network {
         };
         drop(roster);
         if let (Err(Rejection::Replaced), Some(lineage)) = (admission.peer, hello.lineage) {
-            self.receiver.receive(Arrival::Replaced(Successor {
-                cluster_id: lineage.cluster_id,
-                founder: hello.founder.name.clone(),
-            }));
+            let successor = Successor::new(lineage.cluster_id, hello.founder.name.clone());
+            self.receiver.receive(Arrival::Replaced(successor));
         }
         // While a new cluster forms, the event loop collects the initial members' identities.
         if admission.concerns_bootstrap {

@@ -11,11 +11,23 @@ use crate::layout::{Layout, REPLACED};
 
 /// The cluster that has replaced this one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Successor {
     /// Its ID.
     pub cluster_id: u64,
     /// The name of the member that has founded it.
     pub founder: String,
+}
+
+impl Successor {
+    /// Describes a cluster.
+    #[must_use]
+    pub const fn new(cluster_id: u64, founder: String) -> Self {
+        Self {
+            cluster_id,
+            founder,
+        }
+    }
 }
 
 /// Durably records the successor, in the space of the reserve if the disk is full.

@@ -113,10 +113,7 @@ impl Storages {
     ) -> Verdict {
         let intact = self.recover_copy(node_index, Some(draw))?;
         let (storage, mut volume) = (&self[node_index], intact.volume.copy());
-        let successor = Successor {
-            cluster_id: !self.bootstrap.cluster_id(),
-            founder: "survivor".to_owned(),
-        };
+        let successor = Successor::new(!self.bootstrap.cluster_id(), "survivor".to_owned());
         replaced::mark(&storage.layout_of(&volume), &successor).expect("a copy has no faults");
         volume.end_process(Some(draw));
         let is_refused = self.recover_from(node_index, &volume, 0).is_err();
