@@ -12,6 +12,7 @@ mod events;
 mod failover;
 #[cfg(target_os = "linux")]
 mod headline;
+mod idle;
 mod keepalives;
 mod kubernetes;
 #[cfg(target_os = "linux")]
@@ -93,6 +94,7 @@ fn update(section: Section, name: &str, settings: &Settings) -> io::Result<()> {
         Section::Watchers => scaling::watchers,
         Section::Memory => v2::memory,
         Section::Keys => scaling::keys,
+        Section::Idle => idle::run,
         Section::Backup => backup::run,
     };
     page::update(settings, name, || measure(settings))

@@ -30,7 +30,7 @@ pub(crate) enum Section {
     Kubernetes,
     /// Watch delivery and lease keepalives
     Events,
-    /// Time, disk writes and memory for values of 4 KiB
+    /// Time, disk writes and memory for large and small v3 values
     Values,
     /// A page of 500 keys in a small and a large store
     Pages,
@@ -42,6 +42,8 @@ pub(crate) enum Section {
     Memory,
     /// Cost by number of keys, and restart time
     Keys,
+    /// CPU time, disk writes and memory without requests
+    Idle,
     /// Lag and cost of a continuous backup at 2,000 writes a second
     Backup,
 }

@@ -20,7 +20,7 @@ pub(crate) fn run(
     let cluster = &contender.cluster;
     let mut command = Command::new("timeout");
     command
-        .arg("120")
+        .arg("300")
         .arg(&settings.etcd_benchmark)
         .args(arguments.split(' '))
         .arg("--precise")

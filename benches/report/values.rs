@@ -1,4 +1,4 @@
-//! Measures the time, disk writes and memory that values of 4 KiB cost one member.
+//! Measures the time, disk writes and memory that large and small v3 values cost one member.
 
 use std::io;
 use std::time::Duration;
@@ -13,8 +13,44 @@ use crate::settings::Settings;
 use crate::tool;
 
 const VALUE_BYTES: u64 = 4096;
+const SMALL_VALUE_BYTES: u64 = 100;
 
 pub(crate) fn run(settings: &Settings) -> io::Result<String> {
+    let (large, small) = (large_values(settings)?, small_values(settings)?);
+    Ok(format!("{large}\n{small}\nOne run each."))
+}
+
+fn small_values(settings: &Settings) -> io::Result<String> {
+    let keys = settings.keys;
+    let command = format!(
+        "put --conns=4 --clients=256 --key-size=16 --key-space-size={keys} \
+         --val-size={SMALL_VALUE_BYTES} --total={keys} --sequential-keys"
+    );
+    let (mut loaded, mut seconds, mut restarted) = (Vec::new(), Vec::new(), Vec::new());
+    for mut contender in Contender::v3_pair(settings, 1, &Site::LOOPBACK)? {
+        let member = &contender.cluster.members[0];
+        tool::run(settings, &contender, member, &command, keys)?;
+        settled_writes(member)?;
+        let member = &mut contender.cluster.members[0];
+        loaded.push(member.resident()? as f64 / keys as f64);
+        seconds.push(member.restart()?.as_secs_f64());
+        restarted.push(member.resident()? as f64 / keys as f64);
+    }
+    let rows = [
+        comparison("Resident memory per key", &loaded, "bytes"),
+        comparison("Restart after `kill -9`", &seconds, "s"),
+        comparison(
+            "Resident memory per key after the restart",
+            &restarted,
+            "bytes",
+        ),
+    ];
+    let (keys, etcd) = (count(keys), etcd_name(&settings.etcd3)?);
+    let heading = format!("{keys} values of {SMALL_VALUE_BYTES} bytes | quorate | {etcd} | Ratio");
+    Ok(table(&heading, &rows))
+}
+
+fn large_values(settings: &Settings) -> io::Result<String> {
     let keys = settings.keys / 4;
     // For each of the `labels` below, quorate's value and then etcd's.
     let mut figures = [const { Vec::new() }; 8];
@@ -71,7 +107,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
         .collect();
     let (keys, etcd) = (count(keys), etcd_name(&settings.etcd3)?);
     let heading = format!("{keys} values of 4 KiB | quorate | {etcd} | Ratio");
-    Ok(table(&heading, &rows) + "\nOne run.")
+    Ok(table(&heading, &rows))
 }
 
 /// Waits until the member writes less than 1 MiB in half a second, and returns its total of bytes.
