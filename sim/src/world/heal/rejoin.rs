@@ -34,6 +34,10 @@ const LOG_BYTES_MAX: usize = 10_000;
 const TRANSFER_TIMEOUTS: u32 = 24;
 const WRITES_PER_TIMEOUT: u64 = 4;
 
+/// An overwrite can put a small value into the tables as its key's row, and as the new and the old
+/// value of its event.
+const TABLE_COPIES: u64 = 3;
+
 #[derive(Clone, Debug)]
 pub(super) struct Rejoin {
     leader: usize,
@@ -79,13 +83,20 @@ impl Rejoin {
         let busy_keys = *draw.pick(&[4, KEYS]);
         // The snapshot needs the old values of the busy keys, and the open slice cannot be evicted.
         let open_slice = settings.slice_bytes.min(settings.history_bytes / 8);
+        // Values that are too small for the value files stay in the tables, where no row is freed
+        // while a snapshot is sent.
+        let is_small = value_bytes < cluster.storages[leader].limits.value_bytes_min as u64;
+        let kept_values = match is_small {
+            true => TABLE_COPIES * u64::from(TRANSFER_TIMEOUTS) * WRITES_PER_TIMEOUT,
+            false => busy_keys,
+        };
         is_possible.then(|| Self {
             leader,
             member: cluster.roster.other_voter(leader, draw),
             since: cluster.ctx.now,
             value_bytes,
             busy_keys,
-            spare_bytes: 3 * headroom + busy_keys * value_bytes + 2 * open_slice,
+            spare_bytes: 3 * headroom + kept_values * value_bytes + 2 * open_slice,
             writes: 0,
             duration: None,
             snapshots: Vec::new(),

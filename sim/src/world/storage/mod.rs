@@ -73,7 +73,7 @@ pub(super) struct Storages {
 #[derive(Debug)]
 pub(super) struct Storage {
     pub(super) files: SimFileSystem,
-    limits: Limits,
+    pub(super) limits: Limits,
     /// The injected corruption that the member may not have noticed yet.
     damage: Vec<Damage>,
     hits: hits::Hits,
