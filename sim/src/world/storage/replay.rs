@@ -88,7 +88,7 @@ impl SnapshotIo<'_> {
         }
         self.ctx.faults.count(Fault::MESSAGE_REPLAY);
         let snapshot = self.transfers.replayable[position].clone();
-        let reply = self.offer_to_storage(node_index, &snapshot.header, &[])?;
+        let reply = self.offer_to_storage(node_index, &snapshot.header, &snapshot.hit_at_sender)?;
         let SnapshotReply::From { cursor, have } = reply else {
             return Ok(());
         };

@@ -34,6 +34,8 @@ pub(in crate::world) struct Receiving {
     pub(super) parts: Vec<Part>,
     /// Whether a part was corrupted in transit (D14), or comes from a corrupt file.
     is_corrupt: bool,
+    /// The slices that a fault had hit at the sender. The header may give them a wrong length.
+    pub(super) hit_at_sender: Vec<SliceId>,
 }
 
 impl Receiving {
@@ -157,6 +159,7 @@ impl SnapshotIo<'_> {
                 header,
                 parts: Vec::new(),
                 is_corrupt: !hit_at_sender.is_empty(),
+                hit_at_sender: hit_at_sender.to_vec(),
             },
             Next::Resume(job) => *job
                 .and_then(|it| it.downcast().ok())
