@@ -99,7 +99,7 @@ pub enum Rejection {
     Unknown,
     /// The sender has no verified certificate, and is not a member that may lack one.
     NoCertificate,
-    /// The sender is a member that has founded a cluster to replace this one. The recipient must
+    /// The sender is a member that has started a cluster to replace this one. The recipient must
     /// stop as if it had crashed, keep its data, and not start again.
     Replaced,
 }

@@ -89,7 +89,7 @@ fn predecessor(bootstrap: &BootstrapRecord, replaces: Option<u64>) -> Option<Pre
     let origin = force_new::origin(&bootstrap.token).map(|(cluster_id, _)| cluster_id);
     match replaces {
         Some(id) if origin == Some(id) => {
-            info!("members of cluster {id:x} stop when they reach the founder of this one");
+            info!("members of cluster {id:x} stop when they reach the initial member of this one");
         }
         Some(id) => warn!("ignoring --replaces-cluster: this cluster was not forced from {id:x}"),
         None => {}

@@ -139,7 +139,7 @@ pub(crate) fn force_new_cluster(
 /// With a wrong ID, the operator would rely on a notice that stops no member.
 fn check_replaced_id(record: &BootstrapRecord, named: u64, is_only_member: bool) -> io::Result<()> {
     let own = record.cluster_id();
-    // A lone member founds no further cluster, so its earlier notice stays valid.
+    // A lone member starts no further cluster, so its earlier notice stays valid.
     let is_repeated = is_only_member && origin(&record.token).is_some_and(|(id, _)| id == named);
     if named == own || is_repeated {
         return Ok(());

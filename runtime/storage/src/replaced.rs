@@ -15,17 +15,17 @@ use crate::layout::{Layout, REPLACED};
 pub struct Successor {
     /// Its ID.
     pub cluster_id: u64,
-    /// The name of the member that has founded it.
-    pub founder: String,
+    /// The name of its only initial member.
+    pub initial_member: String,
 }
 
 impl Successor {
     /// Describes a cluster.
     #[must_use]
-    pub const fn new(cluster_id: u64, founder: String) -> Self {
+    pub const fn new(cluster_id: u64, initial_member: String) -> Self {
         Self {
             cluster_id,
-            founder,
+            initial_member,
         }
     }
 }
@@ -49,7 +49,12 @@ pub fn check(layout: &Layout) -> Result<(), StartError> {
 pub fn explain(successor: Option<&Successor>) -> String {
     let successor = successor.map_or_else(
         || "another cluster".to_owned(),
-        |it| format!("cluster {:x}, founded by {:?},", it.cluster_id, it.founder),
+        |it| {
+            format!(
+                "cluster {:x}, started by {:?},",
+                it.cluster_id, it.initial_member
+            )
+        },
     );
     format!(
         "{successor} has replaced this member's cluster. The data is kept, and may have writes \
