@@ -147,7 +147,7 @@ go_sources_from_debian() {
 
 # Debian 12's client has other import paths than the page, and its Go is too old for Debian 13's.
 gate_recipes() {
-    local PATH=$tools/go-1.26/go/bin:$tools/go-1.26/bin:$PATH
+    local PATH=$tools/go-1.26/go/bin:$tools/go-1.26/bin:$PATH:/usr/sbin
     export CGO_ENABLED=0 GO111MODULE=off GOFLAGS='' GOPATH=$tools/go-client-3.5/usr/share/gocode
     cached go-1.26 from_conda go=1.26
     cached go-client-3.5 go_sources_from_debian trixie golang-etcd-server-dev

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Lints the code of docs/recipes.md, runs it under faults, and checks its promises.
 
-Needs go with etcd's client 3.5 in GOPATH, python-etcd3, ruff and mypy.
+Needs tc, go with etcd's client 3.5 in GOPATH, python-etcd3, ruff and mypy.
 
-The programs in testdata/ use all recipes below /LANGUAGE/, and print JSON arrays:
+The programs `main` in testdata/ use all recipes below /LANGUAGE/, and print JSON arrays:
 
 | First field | When | Further fields |
 |---|---|---|
@@ -33,6 +33,7 @@ from launcher import (
     Process,
     argument_parser,
     b64,
+    enter_namespaces,
     equal,
     eventually,
     new_directory,
@@ -52,7 +53,7 @@ def extract(language, separator):
 
 
 def go_commands():
-    """For the first program, and for the one in testdata/."""
+    """For the first program and for those in testdata/, by name."""
     root = new_directory()
     directory = shutil.copytree(HERE / "testdata", root / "src/example")
     # In GOPATH, only a package with this file resolves the `v3` of an import path.
@@ -62,9 +63,11 @@ def go_commands():
         (directory / package).mkdir()
         (directory / package / "page.go").write_text(code)
     equal(run("gofmt", "-d", directory).stdout, "")
-    for command in "vet . ./first ./recipes", "build -o bin/first ./first", "build -o bin/all":
-        subprocess.run(["go", *command.split()], cwd=directory, check=True)
-    return [directory / "bin/first"], [directory / "bin/all"]
+    packages = {"first": "./first", "main": ".", "backlog": "./backlog"}
+    run("go", "vet", "./...", cwd=directory)
+    for name, package in packages.items():
+        run("go", "build", "-o", f"bin/{name}", package, cwd=directory)
+    return {name: [directory / "bin" / name] for name in packages}
 
 
 def python_commands():
@@ -74,7 +77,7 @@ def python_commands():
         (directory / name).write_text(code)
     for linter in "ruff check", "mypy --strict --ignore-missing-imports":
         subprocess.run([*linter.split(), *files], cwd=directory, check=True)
-    return [sys.executable, directory / "first.py"], [sys.executable, directory / "main.py"]
+    return {path.stem: [sys.executable, path] for path in directory.glob("*.py")}
 
 
 class Program(Process):
@@ -137,14 +140,60 @@ def signal_all(processes, how):
 def the_first_programs_print_the_greeting(server, go, python):
     with Member(server, url="http://127.0.0.1:2379") as member:
         member.wait_ready()
-        for command, _ in go, python:
-            equal(run(*command).stdout, "hello\n")
+        for commands in go, python:
+            equal(run(*commands["first"]).stdout, "hello\n")
+
+
+def python_reaches_one_of_several_addresses_with_tls(server, _go, python):
+    directory = new_directory() / "cluster"
+    run(Path(server).with_name("quoratectl"), "init", directory, "a=127.0.0.12")
+    command = "env", "-C", directory / "a", Path(server).resolve(), "--config-file=quorate.yaml"
+    with Process(*command):
+        done = run(*python["tls"], directory / "root", "127.0.0.11:2379", "127.0.0.12:2379")
+        equal(done.stdout, "True\n")
+
+
+def a_burst_of_jobs_passes_a_slow_link_and_drains_at_a_full_quota(server, go, python):
+    for commands in go, python:
+        with Cluster(server, 1, ["--quota-backend-bytes=16MiB"]) as cluster:
+            store_and_drain(cluster.leader(), commands["backlog"])
+
+
+def store_and_drain(member, command):
+    def count_jobs():
+        keys = {"key": b64("/queue/"), "range_end": b64("/queue0")}
+        return int(member.call("kv/range", **keys, count_only=True).get("count", 0))
+
+    run(*"tc qdisc add dev lo root tbf rate 4mbit burst 128kb latency 100ms".split())
+    with Process(*command, member.url.removeprefix("http://")) as program:
+        try:
+            program.until("the burst", lambda: "stored" in program.output(), 120)
+            [link] = json.loads(run(*"tc -json -statistics qdisc show dev lo".split()).stdout)
+        finally:
+            run(*"tc qdisc del dev lo root".split())
+        assert link["bytes"] < 20_000_000, f"most jobs were sent twice: {link}"
+        equal(count_jobs(), 200)
+        fill_quota(member)
+        program.child.stdin.write(b"\n")
+        program.until("three deleted jobs", lambda: count_jobs() <= 197)
+
+
+def fill_quota(member):
+    quoratectl = Path(member.command[0]).with_name("quoratectl")
+    for number in range(16):
+        put = quoratectl, "--endpoints", member.url, "put", f"/filler/{number}"
+        if "space exceeded" in run(*put, input="x" * 1_000_000, succeeds=None).stderr:
+            return
+    raise AssertionError("the quota has refused no put")
 
 
 def the_recipes_keep_their_promises(server, go, python):
     with Cluster(server) as cluster:
         config, _ = configure(cluster, 0)
-        with Program("go", go[1], cluster) as one, Program("python", python[1], cluster) as other:
+        with (
+            Program("go", go["main"], cluster) as one,
+            Program("python", python["main"], cluster) as other,
+        ):
             programs = [one, other]
             for program in programs:
                 program.await_progress(config)
@@ -230,5 +279,11 @@ def cut_off_clients(cluster, programs):
 
 if __name__ == "__main__":
     options = argument_parser(__doc__).parse_args()
-    cases = [the_first_programs_print_the_greeting, the_recipes_keep_their_promises]
+    enter_namespaces()
+    cases = [
+        the_first_programs_print_the_greeting,
+        python_reaches_one_of_several_addresses_with_tls,
+        a_burst_of_jobs_passes_a_slow_link_and_drains_at_a_full_quota,
+        the_recipes_keep_their_promises,
+    ]
     run_cases("recipes", cases, options.server, go_commands(), python_commands())
