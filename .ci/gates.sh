@@ -108,9 +108,9 @@ gate_dependencies() {
 # Selects the tests that a plain `cargo test` leaves out.
 other_tests=(--workspace --exclude=quorate{,-core,-core-testing,-storage,-sim})
 
-# test_units ARGUMENT...: lists what `cargo test ARGUMENT...` compiles, without compiling it.
-test_units() {
-    RUSTC_BOOTSTRAP=1 cargo test --locked -Zunstable-options --unit-graph "$@" |
+# list_units ARGUMENT...: lists what `cargo ARGUMENT...` compiles, without compiling it.
+list_units() {
+    RUSTC_BOOTSTRAP=1 cargo "$@" --locked -Zunstable-options --unit-graph |
         jq -c '.units as $all | $all[] | [.pkg_id, .target.src_path, .mode, .features, .profile,
             ([$all[.dependencies[].index] | [.pkg_id, .features]] | sort)]'
 }
@@ -119,9 +119,13 @@ test_units() {
 # features and profiles. Otherwise a crate would be compiled twice, or a test would not run.
 gate_test_tiers() {
     need jq jq
-    (test_units && test_units "${other_tests[@]}") | sort -u >"$scratch/tiers"
-    test_units --workspace | sort -u | diff - "$scratch/tiers" | cut -d '{' -f 1 ||
+    (list_units test && list_units test "${other_tests[@]}") | sort -u >"$scratch/tiers"
+    list_units test --workspace | sort -u | diff - "$scratch/tiers" | cut -d '{' -f 1 ||
         fail "the tiers differ from the workspace; see server/testing/harness/Cargo.toml"
+    list_units build --release --package quorate --lib >"$scratch/server"
+    list_units build --release --package quorate-benches --bench greedy >"$scratch/benchmark"
+    ! grep -vxFf "$scratch/benchmark" "$scratch/server" ||
+        fail "a benchmark would compile these again, with other features"
 }
 
 # The README's first test command, with the gate below. They are not isolated, so that
