@@ -288,6 +288,18 @@ list_changed_gates() {
     done
 }
 
+# The release's `manual_examples` demands that its pages show every metric and every line of
+# `status`. This adds the new ones, and fails if a metric has lost its name, labels or type.
+extend_released_manual() {
+    local tree=$old_programs/tree
+    git archive "$release" docs/{incidents,metrics}.md | tar -xm -C "$tree"
+    sed -Ezi 's/\n\n( *)Leader: a/\n\n\1… can fail, …\n\1Leader: a/g' "$tree/docs/incidents.md"
+    cut -s -d '|' -f 2,3 "$tree/docs/metrics.md" >"$scratch/old-metrics"
+    "$tree/server/tests/tour/metrics_page.py" "$quorate" --write
+    ! grep -vxFf <(cut -s -d '|' -f 2,3 "$tree/docs/metrics.md") "$scratch/old-metrics" ||
+        fail "these metrics have changed"
+}
+
 # QUORATE_CASES selects the gates whose name contains it, even if they are unchanged.
 gate_released_scripts() {
     if [ -n "${QUORATE_CASES:-}" ]; then
@@ -298,6 +310,7 @@ gate_released_scripts() {
     echo "running these gates of $release: $(xargs <"$scratch/gates")"
     need_release "$release"
     need_server
+    extend_released_manual
     enter_released_tests
     touch "$scratch/failed"
     # shellcheck disable=SC2016 # The inner shell expands these.
