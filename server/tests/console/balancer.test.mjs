@@ -10,8 +10,6 @@ import { becomes, scenario } from './fixture.mjs';
 
 let [backends, turn] = [[], 0];
 const server = createServer(client => {
-  // Members try their advertised URL as they start, before they are backends.
-  if (!backends.length) return void client.destroy();
   const { hostname, port } = new URL(backends[turn++ % backends.length].url);
   pipeline(client, connect(port, hostname), client, () => {});
 });

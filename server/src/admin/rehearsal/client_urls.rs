@@ -62,7 +62,9 @@ impl ClientUrls {
             targets: targets.filter(|it| it.url.starts_with("http")).collect(),
             tls: options.client_tls.clone(),
             files: Vec::new(),
-            due: Instant::now(),
+            // A load balancer at that URL may not be ready for a member that has just started. TLS
+            // files count as changed, so they are checked at once, before they can be replaced.
+            due: Instant::now() + INTERVAL,
         }
     }
 
