@@ -75,7 +75,10 @@ where
                 *reply.status_mut() = StatusCode::FORBIDDEN;
                 reply.headers_mut().remove(header::RETRY_AFTER);
                 reply
-            } else if error.code == Code::Busy || is_read && error == RequestError::Dropped.into() {
+            } else if error.code == Code::Busy
+                || error == RequestError::Stopping.into()
+                || is_read && error == RequestError::Dropped.into()
+            {
                 refuse_for_failover(app, head, error)
             } else {
                 refusal(&error)
@@ -87,8 +90,8 @@ where
     reply
 }
 
-/// Refuses a request that has had no effect. If this member has stepped aside, the response makes
-/// the client try another member.
+/// Refuses a request that has had no effect. If this member has stepped aside or is stopping, the
+/// response makes the client try another member.
 fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
     let limit = match app.node.impairment() {
         Some(_) => Some(Limit::SteppedAside),
@@ -103,7 +106,8 @@ fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
     let cause = stepped_aside(app).filter(|_| error == RequestError::Busy.into());
     let error = cause.map_or(error, |cause| Error::new(Code::Busy, cause));
     let reply = refusal(&error);
-    if app.node.impairment().is_none() || !needs_broken_connection(&head.headers) {
+    let is_leaving = app.node.impairment().is_some() || error == RequestError::Stopping.into();
+    if !is_leaving || !needs_broken_connection(&head.headers) {
         return reply;
     }
     // This client changes members only after a broken connection, so abort the response.

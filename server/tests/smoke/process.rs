@@ -3,8 +3,8 @@
 //! A new cluster has the v2 index 2, so the first write gets index 3.
 
 use std::fs;
-use std::io::Read as _;
-use std::net::TcpListener;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -49,6 +49,40 @@ async fn writes_survive_a_shutdown_and_a_kill() {
 fn an_interrupt_causes_a_clean_shutdown() {
     let (_scratch, server) = Process::in_scratch(&[]);
     assert_eq!(server.signal_and_wait(Signal::INT).0, Some(0));
+}
+
+#[test]
+fn a_shutdown_breaks_the_response_only_for_a_client_that_needs_that_to_move_on() {
+    let (_scratch, server) = Process::in_scratch(&[]);
+    // Returns once the handler runs, which the first byte of any response shows.
+    let begin = |head: &str| {
+        let mut stream = TcpStream::connect(server.address).unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_secs(30)))
+            .unwrap();
+        write!(stream, "{head}\r\nHost: localhost\r\n\r\n").unwrap();
+        stream.read_exact(&mut [0]).unwrap();
+        stream
+    };
+    let watch = begin("GET /v2/keys/a?wait=true HTTP/1.1");
+    let puts = ["python-urllib3/2.0", "curl/8.0"].map(|agent| {
+        begin(&format!(
+            "PUT /v2/keys/a HTTP/1.1\r\nUser-Agent: {agent}\r\nExpect: 100-continue\r\n\
+             Content-Type: application/x-www-form-urlencoded\r\nContent-Length: 7"
+        ))
+    });
+    server.signal(Signal::TERM);
+    // The watch ends when the member stops taking writes.
+    std::io::read_to_string(watch).unwrap();
+    let [python, curl] = puts.map(|mut put| {
+        put.write_all(b"value=1").unwrap();
+        let response = std::io::read_to_string(put).unwrap();
+        assert_contains(&response, "server stopped");
+        response
+    });
+    assert_contains(&python, "Transfer-Encoding: chunked");
+    assert!(!python.ends_with("0\r\n\r\n"), "{python}");
+    assert_contains(&curl, "Content-Length: ");
 }
 
 /// Simulates a suspended terminal or a hung log collector.
