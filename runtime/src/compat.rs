@@ -3,6 +3,7 @@
 pub use quorate_util::{DnsCache as Names, LogThrottle as News};
 
 use crate::error::{Fatal, StopError};
+use crate::lifecycle::Running;
 pub use crate::storage::directory::state::is_initialized as is_born;
 
 /// The nearest released variant is the one for a data directory that must not be used further.
@@ -12,5 +13,18 @@ impl From<StopError> for Fatal {
             StopError::Fatal(fatal) => fatal,
             StopError::Replaced(_) => Self::Log(error.to_string()),
         }
+    }
+}
+
+impl Running {
+    /// Like [`Running::wait`], with the older error type.
+    ///
+    /// # Errors
+    /// The error that stopped the member. One that [`Fatal`] lacks becomes [`Fatal::Log`].
+    ///
+    /// # Panics
+    /// If called after either has returned.
+    pub async fn ended(&mut self) -> Result<(), Fatal> {
+        Ok(self.wait().await?)
     }
 }

@@ -147,17 +147,6 @@ impl Running {
         })?
     }
 
-    /// Like [`Running::wait`], with the older error type.
-    ///
-    /// # Errors
-    /// The error that stopped the member. One that [`Fatal`] lacks becomes [`Fatal::Log`].
-    ///
-    /// # Panics
-    /// If called after either has returned.
-    pub async fn ended(&mut self) -> Result<(), Fatal> {
-        Ok(self.wait().await?)
-    }
-
     /// Begins a graceful shutdown: finish pending requests, then write a final checkpoint.
     pub fn ask_to_stop(&self) {
         let _ = self.inbox.send(Mail::Shutdown);
@@ -169,7 +158,7 @@ impl Running {
     /// As [`Running::ended`].
     pub async fn stop(mut self) -> Result<(), Fatal> {
         self.ask_to_stop();
-        self.ended().await
+        Ok(self.wait().await?)
     }
 
     /// Stops the member as if its process were killed, and waits until it releases its directory.
@@ -178,7 +167,7 @@ impl Running {
         let _ = self
             .inbox
             .send(Mail::Fatal(Fatal::Log("killed".to_owned())));
-        let _ = self.ended().await;
+        let _ = self.wait().await;
     }
 }
 

@@ -76,7 +76,7 @@ impl Network {
         };
         drop(roster);
         if let (Err(Rejection::Replaced), Some(lineage)) = (admission.peer, hello.lineage) {
-            let successor = Successor::new(lineage.cluster_id, hello.founder.name.clone());
+            let successor = Successor::new(lineage.cluster_id, hello.sender.name.clone());
             self.receiver.receive(Arrival::Replaced(successor));
         }
         // While a new cluster forms, the event loop collects the initial members' identities.
@@ -93,7 +93,7 @@ impl Network {
     fn handshake(&self, hello: &Hello, dialed: Option<&Peer>) -> Handshake {
         let formats = |it: Versions| ClusterFormat(it.lowest)..=ClusterFormat(it.highest);
         let addressee = hello.extension.as_ref().and_then(|extension| extension.to);
-        let mut handshake = Handshake::new(hello.founder.clone(), hello.token.clone());
+        let mut handshake = Handshake::new(hello.sender.clone(), hello.token.clone());
         handshake.cluster = hello.cluster;
         handshake.replaces = hello.lineage.and_then(|it| it.replaces);
         handshake.node = hello.node();
@@ -114,7 +114,7 @@ impl Network {
         dialed: Option<&Peer>,
         roster: &Roster,
     ) -> Failure {
-        let (name, me) = (&hello.founder.name, &self.me.name);
+        let (name, me) = (&hello.sender.name, &self.me.name);
         let message = match rejection {
             Rejection::Starting => return Failure::Lost("the member is still starting".to_owned()),
             Rejection::NotYetKnown => {

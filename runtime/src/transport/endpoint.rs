@@ -222,7 +222,7 @@ async fn accept(
         return Ok(None);
     }
     if hello.is_joining() {
-        join::respond(network, &connection, hello.founder).await?;
+        join::respond(network, &connection, hello.sender).await?;
         return Ok(None);
     }
     let dialed = false;

@@ -53,8 +53,7 @@ pub(super) struct Hello {
     pub(super) token: String,
     /// The hash of the sender's bootstrap record. `None` until it has bootstrapped or joined.
     pub(super) cluster: Option<u128>,
-    /// The sender, which need not be an initial member.
-    pub(super) founder: MemberIdentity,
+    pub(super) sender: MemberIdentity,
     /// The name of the member being dialed. If a wrong URL leads to another member, that one
     /// refuses the connection, instead of letting it replace its working one to the sender.
     pub(super) to: Option<String>,
@@ -225,7 +224,7 @@ async fn read(
     let (bytes, signature) = bytes.split_at(length);
     let hello = parse(bytes)?;
     let signed = signed_bytes(connection, role, bytes)?;
-    let key = UnparsedPublicKey::new(&ED25519, hello.founder.key);
+    let key = UnparsedPublicKey::new(&ED25519, hello.sender.key);
     if key.verify(&signed, signature).is_err() {
         let reason = "the hello is not signed with its sender's key for this connection";
         return Err(Failure::refused(Reason::Signature, reason));
@@ -265,7 +264,7 @@ mod tests {
             run: 7,
             token: "token".to_owned(),
             cluster: Some(9),
-            founder: MemberIdentity {
+            sender: MemberIdentity {
                 name: "a".to_owned(),
                 peer_urls: vec!["http://localhost:2380".to_owned()],
                 disk: DiskId(1),

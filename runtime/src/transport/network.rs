@@ -147,7 +147,7 @@ impl Network {
             run: self.run,
             token: self.token().to_owned(),
             cluster: cluster.map(|cluster| cluster.hash),
-            founder: self.me.clone(),
+            sender: self.me.clone(),
             to: to.map(|peer| peer.name.clone()),
             extension: Some(Extension {
                 node: id.map(|id| id.node),

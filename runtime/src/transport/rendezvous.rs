@@ -239,7 +239,7 @@ impl Shared {
             run: 0,
             token: format!("{STATUS_PREFIX}{status}"),
             cluster: None,
-            founder: MemberIdentity {
+            sender: MemberIdentity {
                 name: self.name.clone(),
                 peer_urls: Vec::new(),
                 disk: self.identity.disk,

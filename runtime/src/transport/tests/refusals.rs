@@ -30,7 +30,7 @@ impl RawClient {
         let mut hello = target.transport().network.hello(None);
         hello.to = Some("a".to_owned());
         hello.extension = None;
-        hello.founder = initial_member("b", &identity, "http://127.0.0.1:1".to_owned());
+        hello.sender = initial_member("b", &identity, "http://127.0.0.1:1".to_owned());
         hello.run += 1;
         hello.cluster = None;
         Self {
@@ -101,7 +101,7 @@ async fn a_valid_hello_is_accepted() {
     let raw_client = RawClient::new(&a);
     let (connection, hello) = raw_client.exchange_hello(&a).await;
     let hello = hello.expect("nothing is wrong with it");
-    assert_eq!(hello.founder, a.me());
+    assert_eq!(hello.sender, a.me());
     assert_eq!(hello.cluster, Some(record.hash()));
     check_connected(&mut a, &mut c, &record).await;
     assert_eq!(connection.close_reason(), None);
@@ -118,22 +118,22 @@ async fn a_wrong_hello_is_refused_with_its_reason() {
             hello.cluster = Some(1);
         }),
         ("signature", "not signed", |hello, _| {
-            hello.founder.key = Identity::generate().public_key().expect("a key");
+            hello.sender.key = Identity::generate().public_key().expect("a key");
         }),
         ("identity", "a copy of the data directory", |hello, a| {
-            hello.founder.disk = a.me().disk;
+            hello.sender.disk = a.me().disk;
         }),
         ("identity", "not its identity", |hello, a| {
             let peers = a.transport().network.all_peers();
             let c = peers.iter().find_map(|peer| peer.member());
-            hello.founder.disk = c.expect("c is connected").disk;
-            hello.founder.name = "c".to_owned();
+            hello.sender.disk = c.expect("c is connected").disk;
+            hello.sender.name = "c".to_owned();
         }),
         ("identity", "not a member known to a", |hello, _| {
-            hello.founder.name = "nobody".to_owned();
+            hello.sender.name = "nobody".to_owned();
         }),
         ("identity", "also named a", |hello, _| {
-            hello.founder.name = "a".to_owned();
+            hello.sender.name = "a".to_owned();
         }),
         ("version", "upgrade the older member", |hello, a| {
             hello.formats.highest = 1;
@@ -448,7 +448,7 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
     let mut raw_client = RawClient::new(&a);
     raw_client.hello.cluster = Some(record.hash());
     let node = NodeId(9);
-    let own = PeerId::new(node, &raw_client.hello.founder);
+    let own = PeerId::new(node, &raw_client.hello.sender);
     let mut exchange_hello = async |voucher| {
         let node = Some(node);
         raw_client.hello.extension = Some(Extension {
@@ -487,7 +487,7 @@ async fn a_peer_without_the_extension_gets_control_messages_on_the_raft_stream()
     c.stop().await;
     let mut old = RawClient::new(&a);
     old.identity = (*c.identity).clone();
-    old.hello.founder = c.me();
+    old.hello.sender = c.me();
     let (connection, _) = old.exchange_hello(&a).await;
     let mut stream = connection.accept_uni().await.expect("a stream");
     a.send(id(&record, &c), 7);
