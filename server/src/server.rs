@@ -39,6 +39,11 @@ use crate::tls::{Audience, DeferredTls, Tls, TlsError};
 
 const GRACE: Duration = Duration::from_secs(5);
 
+/// How long a member still accepts requests after it has told its clients to leave. It covers those
+/// that were sent before a nearby client got the notice. It is shorter than the time for which
+/// unused connections stay open, so a leader starts its transfer before peers see its port close.
+const NOTICE_PERIOD: Duration = Duration::from_millis(50);
+
 /// The first delay between attempts to announce. It doubles while another member is the leader.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -392,6 +397,7 @@ impl Server {
             }
         }
         self.serving.stop.send_replace(true);
+        tokio::time::sleep(NOTICE_PERIOD).await;
         // The member finishes its pending requests and ends its watches, which lets connections
         // close.
         running.ask_to_stop();

@@ -51,26 +51,47 @@ fn an_interrupt_causes_a_clean_shutdown() {
     assert_eq!(server.signal_and_wait(Signal::INT).0, Some(0));
 }
 
+/// Sends the head of a request. Returns once the handler runs, which the first byte of any response
+/// shows.
+fn begin_request(server: &Process, head: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(server.address).unwrap();
+    stream
+        .set_read_timeout(Some(Duration::from_secs(30)))
+        .unwrap();
+    write!(stream, "{head}\r\nHost: localhost\r\n\r\n").unwrap();
+    stream.read_exact(&mut [0]).unwrap();
+    stream
+}
+
+/// Begins a put that waits for the body `value=1`.
+fn begin_put(server: &Process, agent: &str) -> TcpStream {
+    let head = format!(
+        "PUT /v2/keys/a HTTP/1.1\r\nUser-Agent: {agent}\r\nExpect: 100-continue\r\n\
+         Content-Type: application/x-www-form-urlencoded\r\nContent-Length: 7"
+    );
+    begin_request(server, &head)
+}
+
+#[test]
+fn writes_that_arrive_with_the_signal_to_stop_succeed() {
+    let (_scratch, server) = Process::in_scratch(&[]);
+    let mut puts = [(); 16].map(|()| begin_put(&server, "curl/8.0"));
+    server.signal(Signal::STOP);
+    for put in &mut puts {
+        put.write_all(b"value=1").unwrap();
+    }
+    server.signal(Signal::TERM);
+    server.signal(Signal::CONT);
+    for put in puts {
+        assert_contains(&std::io::read_to_string(put).unwrap(), r#""action":"set""#);
+    }
+}
+
 #[test]
 fn a_shutdown_breaks_the_response_only_for_a_client_that_needs_that_to_move_on() {
     let (_scratch, server) = Process::in_scratch(&[]);
-    // Returns once the handler runs, which the first byte of any response shows.
-    let begin = |head: &str| {
-        let mut stream = TcpStream::connect(server.address).unwrap();
-        stream
-            .set_read_timeout(Some(Duration::from_secs(30)))
-            .unwrap();
-        write!(stream, "{head}\r\nHost: localhost\r\n\r\n").unwrap();
-        stream.read_exact(&mut [0]).unwrap();
-        stream
-    };
-    let watch = begin("GET /v2/keys/a?wait=true HTTP/1.1");
-    let puts = ["python-urllib3/2.0", "curl/8.0"].map(|agent| {
-        begin(&format!(
-            "PUT /v2/keys/a HTTP/1.1\r\nUser-Agent: {agent}\r\nExpect: 100-continue\r\n\
-             Content-Type: application/x-www-form-urlencoded\r\nContent-Length: 7"
-        ))
-    });
+    let watch = begin_request(&server, "GET /v2/keys/a?wait=true HTTP/1.1");
+    let puts = ["python-urllib3/2.0", "curl/8.0"].map(|agent| begin_put(&server, agent));
     server.signal(Signal::TERM);
     // The watch ends when the member stops taking writes.
     std::io::read_to_string(watch).unwrap();
