@@ -93,8 +93,8 @@ marks! {
     PriorityWithheld "priority-withheld" "an unhealthy member does not announce its priority",
     FilesRewritten "files-rewritten" "a running member repairs its log, tables or metadata",
     DirectoryLost "directory-lost" "a member whose directory was emptied withdraws",
-    DirectoryReturned "directory-returned" "a member whose files are back rejoins",
     OperatedAfterFault "operated-after-fault" "routine operations follow a disk fault",
+    DirectoryReturned "directory-returned" "a member whose files are back rejoins",
 }
 
 #[derive(Clone, Debug, Default)]
