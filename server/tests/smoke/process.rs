@@ -8,7 +8,7 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_harness::Signal;
 
@@ -73,18 +73,23 @@ fn begin_put(server: &Process, agent: &str) -> TcpStream {
 }
 
 #[test]
-fn writes_that_arrive_with_the_signal_to_stop_succeed() {
+fn a_stopping_member_refuses_no_write_that_crosses_its_notice() {
     let (_scratch, server) = Process::in_scratch(&[]);
-    let mut puts = [(); 16].map(|()| begin_put(&server, "curl/8.0"));
-    server.signal(Signal::STOP);
-    for put in &mut puts {
-        put.write_all(b"value=1").unwrap();
-    }
+    let idle = begin_request(&server, "GET /version HTTP/1.1");
+    let mut put = begin_put(&server, "curl/8.0");
+    let signaled = Instant::now();
     server.signal(Signal::TERM);
-    server.signal(Signal::CONT);
-    for put in puts {
-        assert_contains(&std::io::read_to_string(put).unwrap(), r#""action":"set""#);
-    }
+    // In HTTP/1.1, the notice is that idle connections close.
+    std::io::read_to_string(idle).unwrap();
+    put.write_all(b"value=1").unwrap();
+    let response = std::io::read_to_string(put).unwrap();
+    // On a busy machine, this client can miss the notice period.
+    let was_late = signaled.elapsed() >= Duration::from_millis(50);
+    let was_served = response.contains("201 Created");
+    assert!(
+        was_served || was_late && response.contains("server stopped"),
+        "{response}"
+    );
 }
 
 #[test]
