@@ -50,8 +50,13 @@ pub(in crate::check) fn inherit(machines: &mut [Machine], node_index: usize, sna
         .iter()
         .filter_map(|it| it.lost.open_slice_lost_at)
         .max();
+    // The slice of the newest v3 revision stays after its v2 events have expired. The v2 indexes
+    // then do not show whether the sender has evicted it.
+    let newest = snapshot.revision();
+    let is_pinned_slice_evicted =
+        snapshot.oldest() > newest && machines.iter().any(|it| it.lost.dropped_through >= newest);
     let lost = &mut machines[node_index].lost;
-    if snapshot.oldest_available() > snapshot.oldest() {
+    if snapshot.oldest_available() > snapshot.oldest() || is_pinned_slice_evicted {
         lost.on_evicted(V2Index(snapshot.oldest_available().0 - 1));
     }
     if !snapshot.is_hash_comparable() {
