@@ -105,7 +105,8 @@ fn token(text: &[u8]) -> (&[u8], &[u8]) {
 
 /// The `tspecials` of RFC 1521 and RFC 2045, which end a token.
 fn is_special(byte: u8) -> bool {
-    br#"()<>@,;:\"/[]?="#.contains(&byte)
+    // Searching the list for every letter would take a tenth of a put's instructions.
+    !byte.is_ascii_alphanumeric() && br#"()<>@,;:\"/[]?="#.contains(&byte)
 }
 
 #[cfg(test)]
