@@ -54,12 +54,12 @@ fn an_interrupt_causes_a_clean_shutdown() {
 /// Sends the head of a request. Returns once the handler runs, which the first byte of any response
 /// shows.
 fn begin_request(server: &Process, head: &str) -> TcpStream {
-    let mut stream = TcpStream::connect(server.address).unwrap();
+    let mut stream = TcpStream::connect(server.address).expect("a connection");
     stream
         .set_read_timeout(Some(Duration::from_secs(30)))
-        .unwrap();
-    write!(stream, "{head}\r\nHost: localhost\r\n\r\n").unwrap();
-    stream.read_exact(&mut [0]).unwrap();
+        .expect("a timeout");
+    write!(stream, "{head}\r\nHost: localhost\r\n\r\n").expect("the head is sent");
+    stream.read_exact(&mut [0]).expect("a response");
     stream
 }
 
