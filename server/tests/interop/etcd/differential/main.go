@@ -34,7 +34,7 @@ func main() {
 	t := &test{
 		generator: generator{Rand: rand.New(rand.NewSource(*seed)), revision: 1, compacted: -1},
 		report:    report{outcomes: map[string]int{}, differences: map[string]int{}},
-		servers:   [2]*server{dial(flag.Arg(0)), dial(flag.Arg(1))},
+		servers:   [2]*server{dial("etcd", flag.Arg(0)), dial("quorate", flag.Arg(1))},
 		repeated:  map[change]bool{},
 	}
 	t.reopenWatches()

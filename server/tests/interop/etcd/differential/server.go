@@ -44,14 +44,14 @@ var (
 )
 
 type server struct {
-	url        string
+	name, url  string
 	connection *grpc.ClientConn
 }
 
-func dial(url string) *server {
+func dial(name, url string) *server {
 	limit := grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1 << 30))
 	address := strings.TrimPrefix(url, "http://")
-	return &server{url, must(grpc.Dial(address, grpc.WithInsecure(), limit))}
+	return &server{name, url, must(grpc.Dial(address, grpc.WithInsecure(), limit))}
 }
 
 func (s *server) callGRPC(m method, request message) object {

@@ -13,7 +13,9 @@ import (
 )
 
 type stream struct {
-	send func(*pb.WatchRequest) error
+	// The server and the transport, for failure messages.
+	source string
+	send   func(*pb.WatchRequest) error
 
 	mutex sync.Mutex
 	// Responses that create or cancel a watch.
@@ -36,7 +38,7 @@ func changeOf(event any) change {
 
 func (s *server) watchGRPC(ctx context.Context) *stream {
 	client := must(pb.NewWatchClient(s.connection).Watch(ctx))
-	result := readStream(ctx, func() (object, error) {
+	result := readStream(ctx, s.name, func() (object, error) {
 		response, err := client.Recv()
 		if err != nil {
 			return nil, err
@@ -49,15 +51,15 @@ func (s *server) watchGRPC(ctx context.Context) *stream {
 
 func (s *server) watchGateway(ctx context.Context, request *pb.WatchRequest) *stream {
 	decoder := json.NewDecoder(s.post(ctx, "watch", toJSON(request)).Body)
-	return readStream(ctx, func() (object, error) {
+	return readStream(ctx, s.name+"'s gateway", func() (object, error) {
 		var line map[string]object
 		err := decoder.Decode(&line)
 		return line["result"], err
 	})
 }
 
-func readStream(ctx context.Context, receive func() (object, error)) *stream {
-	s := &stream{events: map[int64][]any{}, delivered: map[int64]int64{}}
+func readStream(ctx context.Context, source string, receive func() (object, error)) *stream {
+	s := &stream{source: source, events: map[int64][]any{}, delivered: map[int64]int64{}}
 	go func() {
 		for response, err := receive(); ctx.Err() == nil; response, err = receive() {
 			s.record(must(response, err))
@@ -96,7 +98,7 @@ func (s *stream) record(response object) {
 
 // Polls a condition with the mutex held.
 func (s *stream) waitFor(what string, condition func() bool) {
-	waitFor(what, func() bool {
+	waitFor(what+" on "+s.source, func() bool {
 		s.mutex.Lock()
 		defer s.mutex.Unlock()
 		return condition()
@@ -125,9 +127,12 @@ func (s *stream) waitForProgress(revision int64) {
 }
 
 func (s *stream) takeEvents(id int64, atLeast int) (events []any) {
-	s.waitFor("events from the gateway", func() bool {
+	s.waitFor("events", func() bool {
 		events = append(events, s.events[id]...)
 		delete(s.events, id)
+		if len(s.controls) > 0 {
+			log.Panicf("unexpected watch response from %s: %v", s.source, s.controls[0])
+		}
 		return len(events) >= atLeast
 	})
 	return events

@@ -63,14 +63,18 @@ func (t *test) createWatch() {
 
 func (t *test) addWatch(set *watchSet, create *pb.WatchCreateRequest) {
 	request := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
-	response := t.sendControl("watch/create", request, set)
-	w := &watch{id: integer(response["watch_id"]), request: create}
+	w := &watch{request: create}
+	// The gateway's watch cannot be asked for progress, so it comes first. etcd catches up all its
+	// watches in one pass, and progress on the gRPC stream then shows that both are safe from a
+	// compaction.
 	if t.percent(33) {
 		for side, server := range t.servers {
 			w.gateway[side] = server.watchGateway(set.ctx, request)
 		}
 		t.count("watch/create", t.compareControl("watch/create", request, w.gateway))
 	}
+	response := t.sendControl("watch/create", request, set)
+	w.id = integer(response["watch_id"])
 	if response["canceled"] == nil {
 		set.active = append(set.active, w)
 	}
