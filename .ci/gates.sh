@@ -241,13 +241,25 @@ gate_coverage() {
     ((status == 0)) || fail "a sweep failed"
 }
 
-# Two searches run at once, the longest first.
+# search_to_depth EVENTS OPTION...: runs a search that has too many states to complete. It is
+# breadth-first, and must check every sequence of that many events before it gives up.
+search_to_depth() {
+    local output=$scratch/search depth
+    "$simulator" exhaust "${@:2}" | tee "$output" && return
+    grep -q '^search incomplete: ' "$output" || fail "the search failed"
+    depth=$(grep -oP ', depth \K\d+' "$output")
+    ((depth >= $1)) || fail "the search covers only $depth events instead of $1; raise --states"
+}
+
 gate_exhaust() {
     need_optimized_simulator
+    search_to_depth 12 --crashes 0 --slow 0 --elections 1 --lapses 1 --operations wr --pipeline
+    # These must complete. Two run at once, the longest first.
     xargs -P 2 -L 1 "$simulator" exhaust --crashes 0 --slow 0 <<'SEARCHES'
---elections 1 --lapses 1 --operations wr --pipeline
 --elections 0 --lapses 0 --operations ww --pipeline
 --elections 0 --lapses 0 --operations wrr --pipeline
+--elections 1 --lapses 0 --operations w --pipeline
+--elections 1 --lapses 1 --operations rr --pipeline
 --elections 0 --lapses 0 --operations lr
 --elections 0 --lapses 0 --operations pr --learners 1
 --elections 1 --lapses 1 --operations x
