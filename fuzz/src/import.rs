@@ -1,6 +1,8 @@
 //! Fuzzes the parsers of backups, JSON exports and etcd's files.
 
+use std::collections::BTreeMap;
 use std::io::Cursor;
+use std::time::Duration;
 
 use quorate::backup::etcd::{self, Log, Snapshot, SnapshotFile};
 use quorate::backup::format::{self, Contents, Header, Reader};
@@ -73,13 +75,34 @@ fn check_backup_round_trip(header: Header, records: &[Record]) {
     if let Ok(store) = load(header.index, records.iter().cloned()) {
         assert_eq!(store.hash(), store.recompute_hash());
         let exported: Vec<_> = store.snapshot().into_backup().collect();
+        let records = with_restored_lease_times(records.to_vec());
         if records.iter().any(|it| matches!(it, Record::Revision(_))) {
-            check_same_contents(records, &exported);
+            check_same_contents(&records, &exported);
             load(header.index, exported).expect("an exported store is valid");
         } else {
             assert_eq!(exported, records);
         }
     }
+}
+
+/// Corrects two times that no member writes, as the loader does. A lease ends no later than the
+/// cluster's clock, after 584 years, and its keys have its TTL whatever their records say.
+fn with_restored_lease_times(mut records: Vec<Record>) -> Vec<Record> {
+    let mut leases = BTreeMap::new();
+    for record in &mut records {
+        if let Record::Lease { id, remaining, .. } = record {
+            *remaining = Duration::from_nanos(u64::MAX).min(*remaining);
+            leases.insert(*id, *remaining);
+        }
+    }
+    for record in &mut records {
+        if let Record::Kv { kv, node, .. } = record
+            && let (Some(node), Some(&remaining)) = (node, leases.get(&kv.lease))
+        {
+            node.ttl = Some(remaining);
+        }
+    }
+    records
 }
 
 /// Compares a backup that has v3 state with the export of its store. The loader accepts more than
