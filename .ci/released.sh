@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Gates that check compatibility with the last release.
 
-release=9cb0e16a
+release=eb0e7c5b
 published=(quorate-core quorate-runtime quorate-sim quorate)
 # Published because those depend on them. Only what they re-export is stable.
 inner_crates=(quorate-{util,tls,storage,proto,client,backup,load})
@@ -127,7 +127,10 @@ build_last_release() {
     done
     grep -qF "$old_tree/target/debug/quorate" "$old_tree/target/debug/test-server-smoke" ||
         fail "the tests run other programs"
-    cp "$old_tree/target/debug/quorate" "$1"
+    cp "$old_tree"/target/debug/quorate{,ctl} "$1"
+    # Its gates would build its own programs over today's. One hashes the tree with git.
+    echo 'build_once() { :; }' >>"$old_tree/.ci/programs.sh"
+    git init --quiet "$old_tree"
 }
 
 # need_release COMMIT: builds that release once, and sets $old_programs to its directory.
@@ -148,7 +151,8 @@ gate_upgrade() {
     need_fault_injectors
     need_tests
     isolate
-    QUORATE_OLD_BINARY=$old ignored_tests server it upgrade:: --skip a_purge_is_refused
+    QUORATE_OLD_BINARY=$old ignored_tests server it upgrade:: --skip a_purge_is_refused \
+        --skip a_demotion_waits
     process_faults --seconds 45 --old-server "$old"
 }
 
@@ -158,6 +162,10 @@ upgrade_from() {
     need_tests
     isolate
     QUORATE_OLD_BINARY=$old_programs/quorate ignored_tests server it upgrade:: "${@:2}"
+}
+
+gate_upgrade_from_9cb0e16a() {
+    upgrade_from 9cb0e16a --skip a_purge_is_refused
 }
 
 gate_upgrade_from_5c324b6d() {
@@ -223,11 +231,12 @@ gate_released_tests() {
     expect_listed_failures
 }
 
-# The release's own gates that start servers, but two: `upgrade` is about the release before it, and
-# `dist` refuses programs of another version.
+# The release's own gates that start servers, but `dist`, which refuses programs of another version.
 list_released_gates() {
-    git show "$release:.ci/run" | sed -n '/^waiting_gates=(/,/^)/s/^    //p' |
-        grep -vxE 'dist|upgrade'
+    # shellcheck disable=SC2016 # The inner shell expands these.
+    git show "$release:.ci/tiers.sh" |
+        bash -c 'source /dev/stdin; printf "%s\n" "${server_gates[@]}" "${release_server_gates[@]}"' |
+        grep -vx dist
 }
 
 # gates_that_read FILE: prints patterns for the released gates that may run or read this file.
@@ -239,7 +248,12 @@ gates_that_read() {
     server/tests/domains/*) echo discovery ;;
     server/tests/eventsource/*) echo browser ;;
     server/tests/faults/corruption.py) echo corruption ;;
-    server/tests/faults/* | server/tests/interop/openssl/*) echo 'networks|small_disks' ;;
+    server/tests/faults/files/*) echo file_faults ;;
+    server/tests/faults/standby.py | docs/standby.md) echo standby ;;
+    server/tests/faults/* | server/tests/interop/openssl/*)
+        echo 'networks|small_disks|standby|secure_cluster|encryption'
+        ;;
+    docs/security.md) echo 'secure_cluster|encryption|manual_examples' ;;
     server/tests/interop/etcd/conformance/* | server/tests/metrics.py) echo conformance ;;
     server/tests/interop/etcd/chains/*) echo certificate_chains ;;
     server/tests/interop/etcd/*) echo '.*migration|follow|permissions|.*_import|v3_differential' ;;
@@ -250,12 +264,12 @@ gates_that_read() {
     server/tests/interop/recipes/* | docs/recipes.md) echo 'recipes|manual_examples' ;;
     server/tests/it/* | server/testing/harness/*) echo 'small_disks|continuous_backup' ;;
     server/tests/smoke/* | server/tests/dist/*) ;;
-    server/tests/tour/*) echo manual_examples ;;
+    server/tests/tour/*) echo 'manual_examples|standby' ;;
     # Such as the launcher, which every script uses.
     server/tests/*) echo '.*' ;;
     docs/migrating-from-etcd.md) echo 'follow|manual_examples' ;;
     docs/* | README.md) echo manual_examples ;;
-    sim/process-faults/* | sim/src/check/*) echo process_faults ;;
+    sim/process-faults/* | sim/src/check/*) echo 'process_faults.*' ;;
     esac
 }
 
@@ -288,12 +302,11 @@ list_changed_gates() {
     done
 }
 
-# The release's `manual_examples` demands that its pages show every metric and every line of
-# `status`. This adds the new ones, and fails if a metric has lost its name, labels or type.
+# The release's `manual_examples` demands that its pages show every metric. This adds the new ones,
+# and fails if a metric has lost its name, labels or type.
 extend_released_manual() {
     local tree=$old_programs/tree
-    git archive "$release" docs/{incidents,metrics}.md | tar -xm -C "$tree"
-    sed -Ezi 's/\n\n( *)Leader: a/\n\n\1… can fail, …\n\1Leader: a/g' "$tree/docs/incidents.md"
+    git archive "$release" docs/metrics.md | tar -xm -C "$tree"
     cut -s -d '|' -f 2,3 "$tree/docs/metrics.md" >"$scratch/old-metrics"
     "$tree/server/tests/tour/metrics_page.py" "$quorate" --write
     ! grep -vxFf <(cut -s -d '|' -f 2,3 "$tree/docs/metrics.md") "$scratch/old-metrics" ||

@@ -74,7 +74,7 @@ release_exclusive_gates=(
     upgrade
     released_tests
     released_scripts
-    upgrade_from_{5c324b6d,31e47ec0,b0e18c17,0c427947,db3e498}
+    upgrade_from_{9cb0e16a,5c324b6d,31e47ec0,b0e18c17,0c427947,db3e498}
     instructions
     greedy
     "${machine_gates[@]}"
