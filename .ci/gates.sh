@@ -215,7 +215,28 @@ gate_profiles() {
 # It can find an old bug, so it must not hold up the landing of an unrelated change.
 gate_fresh_seeds() {
     need_optimized_simulator
-    sweep 1000 "$((SRANDOM << 16))"
+    sweep_fresh_seeds
+}
+
+# Repeats the sweeps that have not passed, on whichever tree, before it draws new seeds. Each is an
+# empty file FIRST+COUNT, created beforehand so that a seed which hangs is repeated too.
+sweep_fresh_seeds() {
+    local pending=target/ci/fresh_seeds/pending file
+    mkdir -p "$pending"
+    for file in "$pending"/*+*; do
+        [ ! -e "$file" ] || sweep_pending "$file"
+    done
+    file=$pending/${QUORATE_SEED_BASE:-$((SRANDOM << 16))}+${QUORATE_SEEDS:-1000}
+    touch "$file"
+    sweep_pending "$file"
+}
+
+# sweep_pending FILE: deletes the file once its seeds pass.
+sweep_pending() {
+    local range=${1##*/}
+    QUORATE_SEEDS='' QUORATE_SEED_BASE='' sweep "${range#*+}" "${range%+*}" ||
+        fail "every run repeats these seeds until they pass, or $1 is deleted"
+    rm "$1"
 }
 
 # Builds the simulator again, and reports the code that a sweep reaches.

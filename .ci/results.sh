@@ -2,7 +2,8 @@
 # Finds a gate's result by the hash of its inputs.
 #
 # target/ci/GATE/HASH holds the gate's `log`, and its `result` once it has ended. A result is one
-# line: `passed` or `FAILED`, then the wall time and the CPU time in seconds.
+# line: `passed` or `FAILED`, then the wall time and the CPU time in seconds. The next run replaces
+# both, so each failure also leaves a `failed-TIME.log`.
 
 # Every other file is an input of every gate but the simulator's, so a new file needs no entry here.
 rarely_read=(docs {README,SECURITY}.md book.toml .ci/released-failures.txt benches/instructions.txt)

@@ -39,6 +39,10 @@ run_gate() (
 
     scan_tree
     changed=$(list_change_times "$1" | sort - "$taken/inputs" | uniq -u | sed -n '1s/\t.*//p')
+    if [ "$outcome" = FAILED ]; then
+        # After an edit, the failure may not be one of the tree that the directory is named for.
+        cp "$kept/log" "$kept/${changed:+edited-}failed-$(date -u +%Y%m%dT%H%M%S.%N).log"
+    fi
     if [ -z "$changed" ]; then
         echo "$outcome $times" | tee "$kept/result" >"$taken/result"
     else
@@ -171,10 +175,18 @@ report_status() {
     list_results "$@"
 }
 
+# last_failure GATE: prints the log of its last failure with the same inputs, or fails without one.
+last_failure() {
+    local log logs
+    log=$(realpath --quiet --canonicalize-existing --relative-base . "$scratch/$1.gate/log") || return
+    logs=("${log%/*}"/failed-*.log)
+    [ -e "${logs[-1]}" ] && echo "${logs[-1]}"
+}
+
 # list_results GATE...: fails unless all have passed. A line `not checked: …` of a log is shown even
 # if its gate passed.
 list_results() {
-    local row='%-24s %-10s %8s %8s%s\n' gate passed=0 outcome wall cpu remark
+    local row='%-24s %-10s %8s %8s%s\n' gate passed=0 outcome wall cpu remark failure
     # shellcheck disable=SC2059 # The format is the constant above.
     printf "$row" gate result 'wall (s)' 'CPU (s)' ''
     for gate in "$@"; do
@@ -185,6 +197,9 @@ list_results() {
             outcome=unfinished
         fi
         [ "$outcome" != passed ] || passed=$((passed + 1))
+        if [ "$outcome" != FAILED ] && failure=$(last_failure "$gate"); then
+            remark+="${remark:+, }but FAILED before on this tree: $failure"
+        fi
         # shellcheck disable=SC2059
         printf "$row" "$gate" "$outcome" "$wall" "$cpu" "${remark:+  $remark}"
     done

@@ -172,6 +172,34 @@ class Runs(unittest.TestCase):
         self.assertEqual(self.run_gates("quick", status=1), {"lint"})
         self.assertIn("the reason", self.output)
 
+    def test_a_failure_is_still_shown_after_a_pass_on_the_same_tree(self):
+        script = self.append("target/lint.sh", "echo the reason; false")
+        self.run_gates("lint", status=1)
+        script.unlink()
+        for arguments in [["lint"], ["lint", "--status"]]:
+            self.run_gates(*arguments)
+            log = re.search(r"lint +passed .* FAILED before on this tree: (.*)", self.output)[1]
+            self.assertIn("the reason", (self.root / log).read_text())
+        self.append("server/src/lib.rs", "fixed")
+        self.run_gates("lint")
+        self.assertNotIn("FAILED", self.output)
+        self.assertTrue((self.root / log).exists())
+
+    def test_failed_seeds_are_repeated_until_they_pass(self):
+        def sweeps(simulator, status):
+            (self.root / "target/fresh_seeds.sh").write_text(
+                f"simulator={simulator}; sweep_fresh_seeds"
+            )
+            self.run_gates("fresh_seeds", status=status)
+            return set(re.findall(r"1000 seeds from (\d+)", self.output))
+
+        failed = sweeps("false", 1)
+        self.assertEqual(len(failed), 1)
+        self.append("core/src/lib.rs", "edited")
+        self.assertEqual(sweeps("false", 1), failed)
+        self.assertGreater(sweeps("true", 0), failed)
+        self.assertFalse(sweeps("true", 0) & failed)
+
     def test_an_edit_during_a_run_fails_it_even_if_it_is_undone(self):
         self.append("target/lint.sh", "echo x >server/src/lib.rs; echo >server/src/lib.rs")
         self.run_gates("lint", status=1)
