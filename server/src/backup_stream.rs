@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use crate::admission::{ChargeKind, Record};
 use crate::http::reply::Reply;
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
-use crate::state::App;
+use crate::member::Member;
 
 pub(crate) const NO_DATA: &str = "this member has no quorum and no data; use another member";
 
@@ -42,13 +42,13 @@ pub(crate) async fn reaches_quorum(node: &Node) -> bool {
 /// A response whose body is the backup file. `None` if too many large responses are in progress.
 /// `age` is set only if no quorum has confirmed the snapshot, and says how stale it may be.
 pub(crate) async fn respond(
-    app: &App,
+    member: &Member,
     head: &Parts,
     record: Option<&Record>,
     snapshot: Snapshot,
     age: Option<Duration>,
 ) -> Option<Reply> {
-    send(app, head, record, snapshot, age, |header, snapshot| {
+    send(member, head, record, snapshot, age, |header, snapshot| {
         format::encode(header, snapshot.into_backup())
     })
     .await
@@ -56,7 +56,7 @@ pub(crate) async fn respond(
 
 /// Like [`respond`], in etcd's format. `permit` is held until the sorted list of keys is freed.
 pub(crate) async fn respond_as_etcd(
-    app: &App,
+    member: &Member,
     head: &Parts,
     record: &Record,
     snapshot: Snapshot,
@@ -73,31 +73,31 @@ pub(crate) async fn respond_as_etcd(
             let _held = &permit;
         })
     };
-    send(app, head, Some(record), snapshot, age, encode).await
+    send(member, head, Some(record), snapshot, age, encode).await
 }
 
 async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
-    app: &App,
+    member: &Member,
     head: &Parts,
     record: Option<&Record>,
     snapshot: Snapshot,
     age: Option<Duration>,
     encode: impl FnOnce(Header, Snapshot) -> I,
 ) -> Option<Reply> {
-    let header = Header::of(&snapshot, app.node.cluster_id(), age.unwrap_or_default());
+    let header = Header::of(&snapshot, member.node.cluster_id(), age.unwrap_or_default());
     // The download counts as a backup at its last chunk, unless the client will confirm the save.
     let is_counted = !head.headers.contains_key(CONFIRMS_SAVE);
     let mut taken_at = is_counted.then(Instant::now);
-    let (node, process) = (app.node.clone(), Arc::clone(&app.process));
+    let (node, monitoring) = (member.node.clone(), Arc::clone(&member.monitoring));
     let count_at_end = iter::from_fn(move || {
         let elapsed = taken_at.take()?.elapsed();
         let age = age.unwrap_or_default().saturating_add(elapsed);
-        process.health.record_snapshot(&node, age);
+        monitoring.health.record_snapshot(&node, age);
         None
     });
     let source = Source::new(encode(header, snapshot.clone()).chain(count_at_end));
-    let reply = (app.intake.streamer)
-        .respond(&app.node, (Owner::Root, record), source, Some(snapshot))
+    let reply = (member.intake.streamer)
+        .respond(&member.node, (Owner::Root, record), source, Some(snapshot))
         .await?;
     let Header { index, keys, .. } = header;
     match age {

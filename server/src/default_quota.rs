@@ -13,7 +13,7 @@ use quorate_runtime::DirectoryState;
 use quorate_util::files;
 use tracing::warn;
 
-use crate::config::{Options, memory};
+use crate::config::{Settings, memory};
 
 /// Holds a decimal number of bytes. Earlier releases ignore the file.
 const FILE: &str = "default-quota";
@@ -26,10 +26,10 @@ pub(crate) struct DefaultQuota {
 
 impl DefaultQuota {
     /// Call this before the member starts, which changes the directory.
-    pub(crate) fn load(options: &Options) -> Self {
-        let path = options.data_dir.join(FILE);
+    pub(crate) fn load(settings: &Settings) -> Self {
+        let path = settings.data_dir.join(FILE);
         // An error is ignored here, because starting the member reports it.
-        let state = DirectoryState::read(&options.data_dir).unwrap_or_default();
+        let state = DirectoryState::read(&settings.data_dir).unwrap_or_default();
         // A directory without the file may come from a 0.1 release, whose default was always
         // `QUOTA_MAX`. Those releases never reached cluster format 5.
         let is_from_0_1 = state.is_initialized && !state.has_format_5;
@@ -37,7 +37,7 @@ impl DefaultQuota {
             bytes: if is_from_0_1 {
                 memory::QUOTA_MAX
             } else {
-                memory::default_quota(options.extended().client_memory_bytes as u64)
+                memory::default_quota(settings.client_memory_bytes as u64)
             },
             unwritten: None,
         };
@@ -57,13 +57,12 @@ impl DefaultQuota {
         quota
     }
 
-    pub(crate) fn resolve(&self, options: &Options) -> Option<u64> {
-        let extended = options.extended();
-        if !extended.has_default_quota {
-            return extended.quota_bytes;
+    pub(crate) fn resolve(&self, settings: &Settings) -> Option<u64> {
+        if !settings.has_default_quota {
+            return settings.quota_bytes;
         }
-        let quota = extended.quota_bytes?.max(self.bytes);
-        let fits = memory::unthrottled_quota(extended.client_memory_bytes as u64);
+        let quota = settings.quota_bytes?.max(self.bytes);
+        let fits = memory::unthrottled_quota(settings.client_memory_bytes as u64);
         if quota > fits {
             warn!(
                 quota,

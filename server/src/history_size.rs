@@ -4,10 +4,10 @@
 //! before any member has published its attributes. Restarts, elections and new members keep it.
 
 use quorate_core::RequestError;
-use quorate_core::store::Settings;
+use quorate_core::store;
 use quorate_runtime::{Node, View};
 
-use crate::config::Options;
+use crate::config::Settings;
 
 /// The largest automatic limit. It holds five minutes of overwrites at 50 MB/s, because history
 /// keeps the old and the new value of each.
@@ -21,13 +21,14 @@ pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 pub(crate) async fn settings(
     node: &Node,
     view: &View,
-    options: &Options,
+    settings: &Settings,
     files: usize,
-) -> Result<Option<Settings>, RequestError> {
+) -> Result<Option<store::Settings>, RequestError> {
     let is_new = |view: &View| {
-        view.members.is_empty() && view.settings.history_bytes == Settings::default().history_bytes
+        view.members.is_empty()
+            && view.settings.history_bytes == store::Settings::default().history_bytes
     };
-    if options.history_bytes.is_some() || !is_new(view) {
+    if settings.history_bytes.is_some() || !is_new(view) {
         return Ok(None);
     }
     let available = node.diagnostics().await?.disk.available_bytes;
@@ -38,16 +39,16 @@ pub(crate) async fn settings(
     // The store of a member that joins or restarts looks new until it has caught up.
     node.catch_up().await?;
     let view = node.view().await?;
-    Ok(is_new(&view).then(|| Settings {
+    Ok(is_new(&view).then(|| store::Settings {
         history_bytes,
-        ..options.settings(&view.settings)
+        ..settings.history_limits(&view.settings)
     }))
 }
 
 /// A quarter of the `available` bytes, in whole slices. A snapshot transfer keeps each slice open,
 /// so their number is also limited to a quarter of `files`, the limit on open files.
 fn share_of(available: u64, files: usize) -> u64 {
-    let initial = Settings::default();
+    let initial = store::Settings::default();
     let slices = (available / initial.slice_bytes).min(files as u64) / 4;
     (slices * initial.slice_bytes).clamp(initial.history_bytes, BYTES_MAX)
 }

@@ -12,7 +12,7 @@
 //! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
 //! | `backup_stream` | Sends a backup for either front end |
 //! | `peer_probe` | Finds out which peers are down while there is no leader |
-//! | [`state`], [`auth`], [`calendar`] | State shared by handlers; access control; dates |
+//! | `member`, [`auth`], [`calendar`] | State shared by handlers; access control; dates |
 //! | [`http`], [`tls`] | Listeners and bodies; certificates |
 //! | [`telemetry`], `admission` | Logs and metrics; the limits on clients |
 //! | `usage` | Counts by prefix and client, for `du` and `top` |
@@ -79,6 +79,7 @@ mod etcd_swap;
 pub mod gateway;
 mod history_size;
 pub mod http;
+mod member;
 pub mod net;
 mod parse_work;
 mod peer_probe;
@@ -86,7 +87,6 @@ mod probes;
 pub mod proxy;
 pub mod router;
 pub mod server;
-pub mod state;
 mod statefulset;
 mod sync;
 pub mod telemetry;
@@ -97,6 +97,11 @@ pub mod v2;
 #[doc(hidden)]
 pub mod v3;
 pub mod version;
+
+/// State shared by all request handlers of a member.
+pub mod state {
+    pub use crate::compat::app_state::App;
+}
 
 #[doc(hidden)]
 pub use compat::*;

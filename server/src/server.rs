@@ -22,18 +22,19 @@ use crate::admin::events;
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
 use crate::config::memory::memory_limit;
 use crate::config::{
-    BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Listen, Options, UsageError,
+    BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Listen, Options, Settings, UsageError,
 };
 use crate::default_quota::DefaultQuota;
 use crate::etcd_swap;
 use crate::history_size;
 use crate::http::{BindError, Listeners, http3};
+use crate::member::Member;
 use crate::probes::Probes;
 use crate::proxy::{self, Proxy, ProxyError};
 use crate::router::{Backend, Router};
-use crate::state::App;
 use crate::statefulset::Pod;
 use crate::telemetry::event_log::Run;
+use crate::telemetry::health_inputs::HealthInputs;
 use crate::telemetry::logging::LogLevel;
 use crate::tls::{Audience, DeferredTls, Tls, TlsError};
 
@@ -143,95 +144,95 @@ impl Server {
     /// After an error nothing has changed, except that bootstrap may have begun, or even finished
     /// if only generating a certificate failed.
     pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
-        Self::start_boxed(options, log_level).await
+        Self::start_boxed(&options.into(), log_level).await
     }
 
     /// A plain function, so that the future is compiled here and not in each crate that awaits it.
     fn start_boxed(
-        options: &Options,
+        settings: &Settings,
         log_level: LogLevel,
     ) -> BoxFuture<'_, Result<Self, ServeError>> {
-        Box::pin(Self::start_backend(options, log_level))
+        Box::pin(Self::start_backend(settings, log_level))
     }
 
-    async fn start_backend(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
-        let is_proxy = options.proxy.is_wanted;
-        refuse_backup_directory(&options.data_dir)?;
-        let state = (!is_proxy).then(|| DirectoryState::read(&options.data_dir));
+    async fn start_backend(settings: &Settings, log_level: LogLevel) -> Result<Self, ServeError> {
+        let is_proxy = settings.proxy.is_wanted;
+        refuse_backup_directory(&settings.data_dir)?;
+        let state = (!is_proxy).then(|| DirectoryState::read(&settings.data_dir));
         let mut state = state.transpose()?.unwrap_or_default();
         // If `--data-dir` is etcd's, the member runs on a converted copy in a subdirectory.
-        let (swap, receipt) = etcd_swap::inspect(options, &state)?;
-        let mut options = options.clone();
+        let (swap, receipt) = etcd_swap::inspect(settings, &state)?;
+        let mut settings = settings.clone();
         if let Some(swap) = &swap {
-            options.data_dir = swap.data_dir();
-            state = DirectoryState::read(&options.data_dir)?;
+            settings.data_dir = swap.data_dir();
+            state = DirectoryState::read(&settings.data_dir)?;
         }
 
         let is_initialized = state.is_initialized;
         // A forced restore needs no other member, so it skips discovery too.
-        let is_forced_restore = options.extended().force_new_cluster && state.is_restored;
+        let is_forced_restore = settings.force_new_cluster && state.is_restored;
         if is_initialized {
             info!(
                 "data directory already initialized; ignoring --initial-* and --discovery* flags"
             );
         } else if !is_proxy && !is_forced_restore && swap.is_none() {
-            options.check_data_dir()?;
-            options.cluster.adopt_listed_urls();
-            options.cluster.check_founders()?;
-            if options.extended().force_new_cluster {
+            settings.check_data_dir()?;
+            settings.cluster.adopt_listed_urls();
+            settings.cluster.check_founders()?;
+            if settings.force_new_cluster {
                 warn!("ignoring --force-new-cluster: the data directory is not initialized");
             }
         }
-        let options = &options;
+        let settings = &settings;
 
         // Listen before bootstrap, which can wait indefinitely, so that probes get a response.
-        let client_tls = options.client_tls.as_ref();
-        let versions = &options.extended().tls_versions;
+        let client_tls = settings.client_tls.as_ref();
+        let versions = &settings.tls_versions;
         let load =
-            |tls| Tls::load_for(Audience::Clients, tls, versions, &options.data_dir).map(Arc::new);
+            |tls| Tls::load_for(Audience::Clients, tls, versions, &settings.data_dir).map(Arc::new);
         let configured_tls = client_tls.filter(|tls| tls.pair.is_some());
         let configured_tls = configured_tls.map(load).transpose()?;
-        let pod = Pod::new(options, runtime_options(options))?;
-        let router = Router::starting(options, pod.clone())?;
+        let pod = Pod::new(settings, runtime_options(settings))?;
+        let router = Router::starting(settings, pod.clone())?;
         let tls = DeferredTls::default();
-        let mut serving = Serving::begin(options, &router, &tls)?;
+        let mut serving = Serving::begin(settings, &router, &tls)?;
         if let Some(configured_tls) = configured_tls {
             serving.install_tls(&tls, configured_tls);
         }
-        let mut options = options.clone();
-        if options.advertise_client_urls.is_empty() {
-            options
+        let mut settings = settings.clone();
+        if settings.advertise_client_urls.is_empty() {
+            settings
                 .advertise_client_urls
-                .extend(serving.first_url(&options));
+                .extend(serving.first_url(&settings));
         }
 
         let is_converted = match swap {
-            Some(swap) => swap.prepare(&options).await?,
+            Some(swap) => swap.prepare(&settings).await?,
             None => false,
         };
         if !is_converted {
             if let Some(pod) = &pod {
-                pod.prepare(&mut options.cluster).await?;
+                pod.prepare(&mut settings.cluster).await?;
             } else if is_forced_restore {
-                let cluster = &mut options.cluster;
+                let cluster = &mut settings.cluster;
                 cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
             } else if !is_initialized {
-                match decide_start(&options).await? {
-                    Start::Member(cluster) => options.cluster = *cluster,
-                    Start::Proxy => return Self::proxy(&options, serving, &router, &tls).await,
+                match decide_start(&settings).await? {
+                    Start::Member(cluster) => settings.cluster = *cluster,
+                    Start::Proxy => return Self::proxy(&settings, serving, &router, &tls).await,
                 }
             }
         }
 
-        let mut extended = extended_options(&options);
+        let mut extended = extended_options(&settings);
         if extended.force_new_cluster
             && let Some(pod) = &pod
         {
             extended.force_new_cluster = pod.may_force().await;
         }
-        let mut default_quota = DefaultQuota::load(&options);
-        extended.quota_bytes = default_quota.resolve(&options);
-        let start = quorate_runtime::start_with(runtime_options(&options), extended);
+        let mut default_quota = DefaultQuota::load(&settings);
+        extended.quota_bytes = default_quota.resolve(&settings);
+        let start = quorate_runtime::start_with(runtime_options(&settings), extended);
         let (node, mut running) = match &pod {
             Some(pod) => pod.supervise(start).await??,
             None => start.await?,
@@ -239,10 +240,10 @@ impl Server {
         info!(
             member = %node.id(),
             cluster = format_args!("{:x}", node.cluster_id()),
-            data_dir = %options.data_dir.display(),
+            data_dir = %settings.data_dir.display(),
             "member started"
         );
-        let data_dir = options.data_dir.clone();
+        let data_dir = settings.data_dir.clone();
         let run = spawn_blocking(move || Run::begin(&data_dir))
             .await
             .map_err(io::Error::other)??;
@@ -256,46 +257,42 @@ impl Server {
         router.set_starting_member(node.clone());
 
         tokio::spawn(events::record_cluster(node.clone(), Arc::clone(&run.log)));
-        let ready = spawn_startup_tasks(&node, &options);
+        let ready = spawn_startup_tasks(&node, &settings);
         tokio::select! {
             // Even without a leader, the member can serve local reads and its status.
-            _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * options.election_timeout, ready) => {}
+            _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * settings.election_timeout, ready) => {}
             ended = running.ended() => {
                 ended.inspect_err(|_| run.fail())?;
                 return Ok(Self { serving, mode: Mode::Removed, pod });
             }
         }
-        let app = App::new(node, &options, log_level);
-        app.process
-            .health
-            .events
-            .get_or_init(|| Arc::clone(&run.log));
-        if let Some(tls) = tls.get() {
-            app.process
-                .health
-                .refused_certificates
-                .get_or_init(|| tls.refused_certificates());
-        }
-        router.open_member(app, &options);
+        let mut health = HealthInputs::load(&node, &settings);
+        health.events = Some(Arc::clone(&run.log));
+        health.refused_certificates = tls.get().map(|it| it.refused_certificates());
+        let member = Member::new(node, &settings, log_level, health);
+        router.open_member(member, &settings);
         let mode = Mode::Member(running, run);
         Ok(Self { serving, mode, pod })
     }
 
     async fn proxy(
-        options: &Options,
+        settings: &Settings,
         mut serving: Serving,
         router: &Router,
         tls: &DeferredTls,
     ) -> Result<Self, ServeError> {
-        let auto_tls = options.client_tls.as_ref().filter(|tls| tls.pair.is_none());
+        let auto_tls = settings
+            .client_tls
+            .as_ref()
+            .filter(|tls| tls.pair.is_none());
         if let Some(auto_tls) = auto_tls {
-            let directory = options.data_dir.join("proxy");
-            let versions = &options.extended().tls_versions;
+            let directory = settings.data_dir.join("proxy");
+            let versions = &settings.tls_versions;
             let loaded = Tls::load_for(Audience::Clients, auto_tls, versions, &directory)?;
             serving.install_tls(tls, Arc::new(loaded));
         }
-        let (proxy, tasks) = Proxy::start(options, serving.addresses.clone()).await?;
-        info!(read_only = options.proxy.is_read_only, "proxy started");
+        let (proxy, tasks) = Proxy::with_settings(settings, serving.addresses.clone()).await?;
+        info!(read_only = settings.proxy.is_read_only, "proxy started");
         router.open(Backend::Proxy(proxy));
         let mode = Mode::Proxy(tasks);
         Ok(Self {
@@ -408,24 +405,24 @@ impl Server {
 }
 
 impl Serving {
-    fn begin(options: &Options, router: &Router, tls: &DeferredTls) -> Result<Self, ServeError> {
-        let mut clients = Listeners::bind(&options.listen)?.with_http2(options.extended().http2);
-        let http3 = if options.extended().http3 {
+    fn begin(settings: &Settings, router: &Router, tls: &DeferredTls) -> Result<Self, ServeError> {
+        let mut clients = Listeners::bind(&settings.listen)?.with_http2(settings.http2);
+        let http3 = if settings.http3 {
             clients.bind_http3()?
         } else {
             Vec::new()
         };
         let probes = Probes::start()?;
-        let metrics = probes.bind(&options.listen_metrics)?;
+        let metrics = probes.bind(&settings.listen_metrics)?;
         let (stop, stopped) = watch::channel(false);
         let (addresses, metrics_addresses) = (clients.addresses()?, metrics.addresses()?);
-        let connections_max = options.connections_max;
+        let connections_max = settings.connections_max;
         let client_router = Arc::new(router.clone());
         let tls = DeferredTls::clone(tls);
         let mut tls_reloads = JoinSet::new();
         let (peers, peer_router, peer_tls) =
-            bind_peer_listeners(options, router, &mut tls_reloads)?;
-        if !options.proxy.is_wanted {
+            bind_peer_listeners(settings, router, &mut tls_reloads)?;
+        if !settings.proxy.is_wanted {
             probes.cover_client_ports(&mut clients, &client_router, connections_max, &stopped)?;
         }
         let metrics = probes.serve(metrics, router, Arc::clone(&tls), stopped.clone(), GRACE);
@@ -445,17 +442,17 @@ impl Serving {
         Ok(Self {
             addresses,
             metrics_addresses,
-            listen: options.listen.clone(),
+            listen: settings.listen.clone(),
             http3,
             stop,
             task,
             tls_reloads,
-            handles_sighup: options.extended().handles_sighup,
+            handles_sighup: settings.handles_sighup,
         })
     }
 
-    fn first_url(&self, options: &Options) -> Option<String> {
-        let url = (options.listen.iter()).find(|url| url.socket_path().is_none())?;
+    fn first_url(&self, settings: &Settings) -> Option<String> {
+        let url = (settings.listen.iter()).find(|url| url.socket_path().is_none())?;
         let scheme = if url.is_https() { "https" } else { "http" };
         Some(format!("{scheme}://{}", self.addresses.first()?))
     }
@@ -505,27 +502,26 @@ fn log_etcd_ready_lines(listen: &[Listen]) {
 /// Binds the TCP listeners on the peer URLs, which serve the member list. They do not conflict with
 /// the peer transport, which uses the same port numbers over UDP.
 fn bind_peer_listeners(
-    options: &Options,
+    settings: &Settings,
     router: &Router,
     tls_reloads: &mut JoinSet<()>,
 ) -> Result<(Listeners, Arc<Router>, DeferredTls), ServeError> {
-    let cluster = &options.cluster;
+    let cluster = &settings.cluster;
     let tls = ClientTls::for_peers(&cluster.tls);
-    let is_member = !options.proxy.is_wanted;
+    let is_member = !settings.proxy.is_wanted;
     let urls = if is_member { &*cluster.listen } else { &[] };
     let deferred = DeferredTls::default();
     if let Some(mut tls) = tls {
-        let extended = options.extended();
-        tls.revoked.clone_from(&extended.peer_tls.crl);
-        tls.allowed_host.clone_from(&extended.peer_tls.allowed_host);
-        let versions = &extended.tls_versions;
+        tls.revoked.clone_from(&settings.peer_tls.crl);
+        tls.allowed_host.clone_from(&settings.peer_tls.allowed_host);
+        let versions = &settings.tls_versions;
         let tls = Arc::new(Tls::load_for(
             Audience::Peers,
             &tls,
             versions,
-            &options.data_dir,
+            &settings.data_dir,
         )?);
-        tls_reloads.spawn(Arc::clone(&tls).reload_forever(extended.handles_sighup));
+        tls_reloads.spawn(Arc::clone(&tls).reload_forever(settings.handles_sighup));
         assert!(
             deferred.set(tls).is_ok(),
             "peer TLS is configured only once"
@@ -551,20 +547,20 @@ enum Start {
     Proxy,
 }
 
-async fn decide_start(options: &Options) -> Result<Start, BootstrapError> {
-    let cluster = &options.cluster;
-    if options.proxy.is_wanted {
-        if !proxy::saved_members_path(&options.data_dir).exists() {
+async fn decide_start(settings: &Settings) -> Result<Start, BootstrapError> {
+    let cluster = &settings.cluster;
+    if settings.proxy.is_wanted {
+        if !proxy::saved_members_path(&settings.data_dir).exists() {
             bootstrap::check_token(cluster).await?;
         }
         return Ok(Start::Proxy);
     }
     let falls_back_to_proxy = falls_back_to_proxy(cluster);
-    if falls_back_to_proxy && proxy::saved_members_path(&options.data_dir).exists() {
+    if falls_back_to_proxy && proxy::saved_members_path(&settings.data_dir).exists() {
         info!("starting as a proxy: discovery found the cluster full on an earlier start");
         return Ok(Start::Proxy);
     }
-    match bootstrap::initial_members(cluster, &runtime_options(options)).await {
+    match bootstrap::initial_members(cluster, &runtime_options(settings)).await {
         Err(BootstrapError::Discovery(full @ DiscoveryError::Full { .. }))
             if falls_back_to_proxy =>
         {
@@ -583,12 +579,12 @@ const fn falls_back_to_proxy(cluster: &Cluster) -> bool {
 }
 
 /// The returned future completes when clients need not wait for these tasks any longer.
-fn spawn_startup_tasks(node: &Node, options: &Options) -> impl Future<Output = ()> + use<> {
+fn spawn_startup_tasks(node: &Node, settings: &Settings) -> impl Future<Output = ()> + use<> {
     let (may_serve, announced) = oneshot::channel();
     tokio::spawn(crate::peer_probe::run(node.clone()));
     let (checked, first_check) = oneshot::channel();
-    let announcing = announce(node.clone(), options.clone(), may_serve);
-    let hash_check = options.extended().hash_check;
+    let announcing = announce(node.clone(), settings.clone(), may_serve);
+    let hash_check = settings.hash_check;
     tokio::spawn(check_hashes(node.clone(), announcing, hash_check, checked));
     async move {
         // `announce` ends this wait by sending, or by returning, which drops the sender.
@@ -601,7 +597,7 @@ fn spawn_startup_tasks(node: &Node, options: &Options) -> impl Future<Output = (
 
 /// Retries until the replicated state matches the flags, or the member stops. Startup waits for
 /// that, unless `may_serve` is sent: when an attempt fails while another member is the leader.
-async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) {
+async fn announce(node: Node, settings: Settings, may_serve: oneshot::Sender<()>) {
     let mut may_serve = Some(may_serve);
     let mut end_startup_wait = move || {
         if let Some(sender) = may_serve.take() {
@@ -613,9 +609,9 @@ async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) 
         let leader = view.status.leader;
         // Raising the open file limit again changes nothing, but returns the limit.
         let files_max = raise_files();
-        let operation = match history_size::settings(&node, &view, &options, files_max).await {
-            Ok(Some(settings)) => Some(Operation::Configure(settings)),
-            Ok(None) => pending_announcement(&node, &view, &options),
+        let operation = match history_size::settings(&node, &view, &settings, files_max).await {
+            Ok(Some(limits)) => Some(Operation::Configure(limits)),
+            Ok(None) => pending_announcement(&node, &view, &settings),
             Err(_) => {
                 if leader.is_some_and(|leader| leader != node.id()) {
                     end_startup_wait();
@@ -629,7 +625,7 @@ async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) 
             // users and roles, not by those of a checkpoint.
             if leader.is_some()
                 && node.catch_up().await.is_ok()
-                && etcd_swap::share_passwords(&node, &options.data_dir).await
+                && etcd_swap::share_passwords(&node, &settings.data_dir).await
             {
                 return;
             }
@@ -674,24 +670,24 @@ async fn announce(node: Node, options: Options, may_serve: oneshot::Sender<()>) 
 async fn check_hashes(
     node: Node,
     announcing: impl Future<Output = ()>,
-    options: HashCheckOptions,
+    settings: HashCheckOptions,
     done: oneshot::Sender<()>,
 ) {
     announcing.await;
     node.allow_hash_checks();
-    if options.at_startup || options.interval.is_some() {
-        node.check_hashes(options.interval).await;
+    if settings.at_startup || settings.interval.is_some() {
+        node.check_hashes(settings.interval).await;
     }
     let _ = done.send(());
 }
 
-fn pending_announcement(node: &Node, view: &View, options: &Options) -> Option<Operation> {
-    let settings = options.settings(&view.settings);
-    if settings != view.settings {
-        return Some(Operation::Configure(settings));
+fn pending_announcement(node: &Node, view: &View, settings: &Settings) -> Option<Operation> {
+    let limits = settings.history_limits(&view.settings);
+    if limits != view.settings {
+        return Some(Operation::Configure(limits));
     }
-    let name = &options.cluster.name;
-    let urls = &options.advertise_client_urls;
+    let name = &settings.cluster.name;
+    let urls = &settings.advertise_client_urls;
     let published = view.members.get(&node.id());
     if published.is_some_and(|known| known.name == *name && known.client_urls == *urls) {
         return None;
@@ -703,66 +699,66 @@ fn pending_announcement(node: &Node, view: &View, options: &Options) -> Option<O
     }))
 }
 
-fn runtime_options(options: &Options) -> quorate_runtime::Options {
+fn runtime_options(settings: &Settings) -> quorate_runtime::Options {
     let core = Config {
-        heartbeat_interval: options.heartbeat_interval,
-        election_timeout: options.election_timeout,
-        checkpoint_bytes: options.checkpoint_bytes,
-        log_bytes_max: options.log_bytes_max,
-        checkpoint_interval: options.checkpoint_interval,
+        heartbeat_interval: settings.heartbeat_interval,
+        election_timeout: settings.election_timeout,
+        checkpoint_bytes: settings.checkpoint_bytes,
+        log_bytes_max: settings.log_bytes_max,
+        checkpoint_interval: settings.checkpoint_interval,
         // The budget limits watches instead. Unlike a count, it keeps a reserve for the root user.
         watches_max: usize::MAX,
         ..Config::default()
     };
-    let base = quorate_runtime::Options::new(&options.data_dir);
-    let listen = options.cluster.listen.iter();
+    let base = quorate_runtime::Options::new(&settings.data_dir);
+    let listen = settings.cluster.listen.iter();
     quorate_runtime::Options {
-        name: options.cluster.listed_as.clone(),
-        token: options.cluster.token.clone(),
-        cluster: options.cluster.members.clone(),
+        name: settings.cluster.listed_as.clone(),
+        token: settings.cluster.token.clone(),
+        cluster: settings.cluster.members.clone(),
         peer_listen: listen.flat_map(|one| one.addresses.clone()).collect(),
-        peer_tls: options.cluster.tls.clone(),
+        peer_tls: settings.cluster.tls.clone(),
         // As a disk is formatted: whether an empty data directory may be initialized.
-        format: options.cluster.may_format,
+        format: settings.cluster.may_format,
         // etcd's request timeout.
-        request_timeout: Duration::from_secs(5) + 2 * options.election_timeout,
+        request_timeout: Duration::from_secs(5) + 2 * settings.election_timeout,
         core,
         wal: WalLimits {
-            segment_bytes: options.segment_bytes.next_multiple_of(8),
+            segment_bytes: settings.segment_bytes.next_multiple_of(8),
             ..base.wal
         },
-        reserve_bytes: options.reserve_bytes,
+        reserve_bytes: settings.reserve_bytes,
         ..base
     }
 }
 
-fn extended_options(options: &Options) -> quorate_runtime::ExtendedOptions {
+fn extended_options(settings: &Settings) -> quorate_runtime::ExtendedOptions {
     let mut extended = quorate_runtime::ExtendedOptions::default();
-    extended.join = !options.cluster.may_format;
-    extended.force_new_cluster = options.extended().force_new_cluster;
-    extended.replaces_cluster = options.extended().replaces_cluster;
-    extended.bump_revision = options.extended().bump_revision;
-    extended.cluster_format = Some(options.extended().cluster_format);
-    extended.peer_tls = options.extended().peer_tls.clone();
-    extended.auto_compaction = options.extended().v3.auto_compaction;
+    extended.join = !settings.cluster.may_format;
+    extended.force_new_cluster = settings.force_new_cluster;
+    extended.replaces_cluster = settings.replaces_cluster;
+    extended.bump_revision = settings.bump_revision;
+    extended.cluster_format = Some(settings.cluster_format);
+    extended.peer_tls = settings.peer_tls.clone();
+    extended.auto_compaction = settings.v3.auto_compaction;
     extended.reserve_first_indexes = true;
     // A member that cannot keep up refuses requests, so that its clients try another.
     extended.steps_aside = true;
-    extended.scales_checkpoints = options.extended().scales_checkpoints;
+    extended.scales_checkpoints = settings.scales_checkpoints;
     extended.memory = memory_limit().map(|bytes| {
-        let mut limit = MemoryLimit::new(bytes, options.extended().client_memory_bytes as u64);
+        let mut limit = MemoryLimit::new(bytes, settings.client_memory_bytes as u64);
         // A program may have changed the option without the flag.
-        limit.has_fixed_log = options.extended().has_fixed_log
-            || options.log_bytes_max != Config::default().log_bytes_max;
+        limit.has_fixed_log =
+            settings.has_fixed_log || settings.log_bytes_max != Config::default().log_bytes_max;
         limit
     });
-    extended.wal_dir.clone_from(&options.extended().wal_dir);
-    extended.leader_priority = options.extended().leader_priority;
-    extended.backup_log_bytes = Some(options.extended().backup_log_bytes);
-    if options.history_bytes.is_none() {
+    extended.wal_dir.clone_from(&settings.wal_dir);
+    extended.leader_priority = settings.leader_priority;
+    extended.backup_log_bytes = Some(settings.backup_log_bytes);
+    if settings.history_bytes.is_none() {
         extended.snapshot_history_bytes = Some(history_size::SNAPSHOT_BYTES_MAX);
     }
-    extended.drive_on_peer_thread = options.worker_threads == 1;
+    extended.drive_on_peer_thread = settings.worker_threads == 1;
     extended
 }
 

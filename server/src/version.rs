@@ -13,7 +13,7 @@ use quorate_runtime::Node;
 
 use crate::config::EtcdVersion;
 use crate::http::reply::{self, Reply};
-use crate::state::App;
+use crate::member::Member;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Versions {
@@ -68,26 +68,26 @@ pub fn serve(method: &Method) -> Reply {
 
 #[derive(Debug)]
 struct VersionMetrics {
-    app: Weak<App>,
+    member: Weak<Member>,
     reported: EtcdVersion,
 }
 
-pub(crate) fn register_metrics(app: &Arc<App>, reported: EtcdVersion) {
+pub(crate) fn register_metrics(member: &Arc<Member>, reported: EtcdVersion) {
     // A strong reference would be a cycle, because the member owns the registry.
     let collector = Box::new(VersionMetrics {
-        app: Arc::downgrade(app),
+        member: Arc::downgrade(member),
         reported,
     });
-    let metrics = app.node.metrics();
+    let metrics = member.node.metrics();
     metrics.register(|registry| registry.register_collector(collector));
 }
 
 impl Collector for VersionMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let Some(app) = self.app.upgrade() else {
+        let Some(member) = self.member.upgrade() else {
             return Ok(());
         };
-        let Versions { server, cluster } = Versions::of(&app.node, self.reported);
+        let Versions { server, cluster } = Versions::of(&member.node, self.reported);
         let cluster = cluster.trim_end_matches(".0");
         for (name, label, version) in [
             ("etcd_server_version", "server_version", server),

@@ -23,41 +23,42 @@ use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply, with_header};
-use crate::state::App;
+use crate::member::Member;
 
 /// `GET /admin/backup`: the state at one index, including every write acknowledged before.
 /// With `quorum=false`, a member without a quorum serves what it holds, and reports its age.
-pub(crate) async fn download(app: &App, head: &Parts) -> Result<Reply, Failure> {
+pub(crate) async fn download(member: &Member, head: &Parts) -> Result<Reply, Failure> {
     if head.method == Method::PUT {
-        return confirm_save(app, head).await;
+        return confirm_save(member, head).await;
     }
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET, PUT"));
     }
     let mut parameters = head.uri.query().unwrap_or_default().split('&');
     let allows_stale = parameters.any(|parameter| parameter == "quorum=false");
-    let is_last_copy = is_last_copy(&app.node).await;
-    let is_local = is_last_copy || allows_stale && !backup_stream::reaches_quorum(&app.node).await;
+    let is_last_copy = is_last_copy(&member.node).await;
+    let is_local =
+        is_last_copy || allows_stale && !backup_stream::reaches_quorum(&member.node).await;
     let (snapshot, age) = if is_local {
-        let authorizer = app.authorizer(head);
-        let auth = local_auth(&app.node).await.map_err(unavailable)?;
+        let authorizer = member.authorizer(head);
+        let auth = local_auth(&member.node).await.map_err(unavailable)?;
         authorizer.check_root(auth).await?;
-        let state = app.node.local_state().await.map_err(unavailable)?;
+        let state = member.node.local_state().await.map_err(unavailable)?;
         let state = state.ok_or_else(|| Failure::busy(backup_stream::NO_DATA))?;
         let auth = with_signing_key(state.snapshot.auth());
         authorizer.check_root(auth).await?;
         (state.snapshot, (!is_last_copy).then_some(state.age))
     } else {
-        app.admit_root(head).await?;
-        app.node.catch_up().await.map_err(unavailable)?;
-        let snapshot = app.node.snapshot().await.map_err(unavailable)?;
+        member.admit_root(head).await?;
+        member.node.catch_up().await.map_err(unavailable)?;
+        let snapshot = member.node.snapshot().await.map_err(unavailable)?;
         // Catching up may have enabled authentication or revoked the role.
-        app.admit_root(head).await?;
+        member.admit_root(head).await?;
         (snapshot, None)
     };
 
     let index = snapshot.revision().0;
-    let reply = backup_stream::respond(app, head, Record::of(head), snapshot, age).await;
+    let reply = backup_stream::respond(member, head, Record::of(head), snapshot, age).await;
     let reply = reply.ok_or_else(|| Failure::busy("too many large responses in progress"))?;
     let reply = with_header(reply, header::CONTENT_TYPE, "application/octet-stream");
     let mut reply = uncached(reply);
@@ -81,21 +82,21 @@ async fn is_last_copy(node: &Node) -> bool {
 
 /// `PUT /admin/backup`: a client reports that it has just saved a snapshot, and this member records
 /// the time for `doctor`. Behind a load balancer, another member may have sent the snapshot.
-async fn confirm_save(app: &App, head: &Parts) -> Result<Reply, Failure> {
-    app.admit_root(head).await?;
+async fn confirm_save(member: &Member, head: &Parts) -> Result<Reply, Failure> {
+    member.admit_root(head).await?;
     // Without a leader, the snapshot may hold an old state, and must not count as a recent backup.
-    if app.node.leader_changes().borrow().is_none() {
+    if member.node.leader_changes().borrow().is_none() {
         return Err(Failure::busy("no leader"));
     }
-    let (process, node) = (Arc::clone(&app.process), app.node.clone());
-    let recorded = spawn_blocking(move || process.health.record_snapshot(&node, Duration::ZERO));
+    let (monitoring, node) = (Arc::clone(&member.monitoring), member.node.clone());
+    let recorded = spawn_blocking(move || monitoring.health.record_snapshot(&node, Duration::ZERO));
     (recorded.await).map_err(|_| unavailable(RequestError::Stopping))?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
 
 /// `PUT /admin/index`: raises the v2 index to at least the given one, which clears the history.
 pub(crate) async fn advance_index(
-    app: &App,
+    member: &Member,
     head: &Parts,
     body: impl ByteBody,
 ) -> Result<Reply, Failure> {
@@ -109,8 +110,8 @@ pub(crate) async fn advance_index(
     if head.method != Method::PUT {
         return Ok(reply::not_allowed("PUT"));
     }
-    let permit = app.admit_root(head).await?;
-    let body = app.read_json(head, body).await?;
+    let permit = member.admit_root(head).await?;
+    let body = member.read_json(head, body).await?;
     let wanted = serde_json::from_slice::<RequestBody>(&body).ok();
     let index = wanted.and_then(|wanted| u64::try_from(whole_number(&wanted.index)?).ok());
     let Some(index @ ..=LIMIT) = index else {
@@ -118,8 +119,8 @@ pub(crate) async fn advance_index(
             "expected {{\"index\": N}} with N at most {LIMIT}"
         )));
     };
-    app.node.catch_up().await.map_err(unavailable)?;
-    if app
+    member.node.catch_up().await.map_err(unavailable)?;
+    if member
         .node
         .snapshot()
         .await
@@ -135,7 +136,7 @@ pub(crate) async fn advance_index(
         admitted: Some(permit.at()),
         operation: Operation::advance_index(V2Index(index)),
     };
-    let response = app.node.propose(command).await.map_err(unavailable)?;
+    let response = member.node.propose(command).await.map_err(unavailable)?;
     let index = response.header.revision;
     Ok(reply::json(
         StatusCode::OK,

@@ -21,7 +21,7 @@ use super::unavailable;
 use crate::admission::{Limit, Record};
 use crate::backup_stream::{Source, reaches_quorum};
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::sync::lock;
 
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
@@ -33,11 +33,11 @@ const DOUBTS_CHARS_MAX: usize = 4096;
 static IMAGES: Semaphore = Semaphore::const_new(4);
 
 /// `GET /admin/backup/image`: an exact copy of the store, on which log entries can be replayed.
-pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
+pub(crate) async fn image(member: &Member, head: &Parts) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
-    app.admit_root(head).await?;
+    member.admit_root(head).await?;
     let busy = || Failure::busy("too many backups in progress");
     let Ok(permit) = IMAGES.try_acquire() else {
         if let Some(record) = Record::of(head) {
@@ -45,8 +45,8 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
         }
         return Err(busy());
     };
-    app.node.catch_up().await.map_err(unavailable)?;
-    let mut store = app.node.copy_store().await.map_err(unavailable)?;
+    member.node.catch_up().await.map_err(unavailable)?;
+    let mut store = member.node.copy_store().await.map_err(unavailable)?;
     if store.lost_slice().is_some() {
         return Err(Failure::busy(
             "this member has dropped corrupt history, and can send a full backup again once the \
@@ -54,10 +54,10 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
         ));
     }
     // Use the leader's clock if it is later, so that the image is never dated before its changes.
-    let leader_time_ms = app.node.history_time_ms().await.unwrap_or(0);
+    let leader_time_ms = member.node.history_time_ms().await.unwrap_or(0);
     let mark = Mark::of(&store, now_ms().max(leader_time_ms.try_into().unwrap_or(0)));
     // Catching up may have enabled authentication or revoked the role.
-    app.admit_root(head).await?;
+    member.admit_root(head).await?;
 
     let (sender, chunks) = sync_channel(1);
     let source = Source::new(chunks.into_iter());
@@ -70,12 +70,16 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
     };
     let spawned = thread::Builder::new().name("quorate-image".into());
     spawned.spawn(encode).map_err(|_| busy())?;
-    let reply =
-        (app.intake.streamer).respond(&app.node, (Owner::Root, Record::of(head)), source, snapshot);
+    let reply = (member.intake.streamer).respond(
+        &member.node,
+        (Owner::Root, Record::of(head)),
+        source,
+        snapshot,
+    );
     let mut reply = reply.await.ok_or_else(busy)?;
     info!(revision = mark.revision, "sending a full backup");
     reply.headers_mut().insert(header::CONTENT_TYPE, BINARY);
-    Ok(with_headers(app, reply, [(MARK, mark.to_string())]))
+    Ok(with_headers(member, reply, [(MARK, mark.to_string())]))
 }
 
 /// `/admin/log`:
@@ -85,11 +89,11 @@ pub(crate) async fn image(app: &App, head: &Parts) -> Result<Reply, Failure> {
 /// - `PUT` with `lost-timeline=NAME` only records that the backup has writes that this cluster
 ///   lacks. See `HealthInputs::lost_timeline`.
 /// - `PUT` with `doubts=LINES` only records the warnings about the backup's settings.
-pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
+pub(crate) async fn log(member: &Member, head: &Parts) -> Result<Reply, Failure> {
     if !matches!(head.method, Method::GET | Method::PUT) {
         return Ok(reply::not_allowed("GET, PUT"));
     }
-    app.admit_root(head).await?;
+    member.admit_root(head).await?;
     let parameter = |wanted: &str| {
         let mut query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
         query.find_map(|(name, value)| (name == wanted).then(|| value.into_owned()))
@@ -100,7 +104,7 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
         let seconds = (age != "none").then(|| age.parse()).transpose();
         let invalid = |_| Failure::bad(format!("{age:?} is neither a number of seconds nor none"));
         let age = seconds.map_err(invalid)?.map(Duration::from_secs);
-        app.node.set_backup_age(BackupKind::Continuous, age);
+        member.node.set_backup_age(BackupKind::Continuous, age);
     } else if head.method == Method::PUT
         && let Some(name) = parameter("lost-timeline")
     {
@@ -109,12 +113,13 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
             let reason = format!("{name:?} is neither a timeline nor none");
             return Err(Failure::bad(reason));
         }
-        *lock(&app.process.health.lost_timeline) = is_valid.then_some(name);
+        *lock(&member.monitoring.health.lost_timeline) = is_valid.then_some(name);
     } else if head.method == Method::PUT
         && let Some(doubts) = parameter("doubts")
     {
         let doubts = String::from_iter(doubts.chars().take(DOUBTS_CHARS_MAX));
-        *lock(&app.process.health.backup_doubts) = doubts.lines().map(str::to_owned).collect();
+        *lock(&member.monitoring.health.backup_doubts) =
+            doubts.lines().map(str::to_owned).collect();
     } else if head.method == Method::PUT
         && let Some(alerts) = parameter("alerts")
     {
@@ -122,37 +127,37 @@ pub(crate) async fn log(app: &App, head: &Parts) -> Result<Reply, Failure> {
         let names = alerts
             .lines()
             .filter(|it| it.chars().all(char::is_alphanumeric));
-        *lock(&app.process.health.backup_alerts) = names.map(str::to_owned).collect();
+        *lock(&member.monitoring.health.backup_alerts) = names.map(str::to_owned).collect();
     } else if head.method == Method::PUT {
-        let retained = app.node.retain_backup_log().await;
+        let retained = member.node.retain_backup_log().await;
         retained.map_err(|error| Failure::busy(format!("cannot retain the log: {error}")))?;
     } else if let Some(after) = parameter("after") {
-        return entries(app, head, &after).await;
+        return entries(member, head, &after).await;
     }
-    let seconds = app.node.backup_log_remaining().await.as_secs();
-    let age = app
+    let seconds = member.node.backup_log_remaining().await.as_secs();
+    let age = member
         .node
         .backup_age(BackupKind::Continuous)
         .map(|it| it.as_secs());
     let document = json!({
         "remainingSeconds": seconds,
         "restorableAgeSeconds": age,
-        "lostTimeline": *lock(&app.process.health.lost_timeline),
-        "doubts": lock(&app.process.health.backup_doubts).join("\n"),
-        "alerts": lock(&app.process.health.backup_alerts).join("\n"),
+        "lostTimeline": *lock(&member.monitoring.health.lost_timeline),
+        "doubts": lock(&member.monitoring.health.backup_doubts).join("\n"),
+        "alerts": lock(&member.monitoring.health.backup_alerts).join("\n"),
     });
     Ok(reply::json(StatusCode::OK, format!("{document}\n")))
 }
 
 /// Returns the log entries that follow the position `after`. Applied entries are committed, so a
 /// member without a quorum serves them too, but cannot confirm that they are the latest.
-async fn entries(app: &App, head: &Parts, after: &str) -> Result<Reply, Failure> {
+async fn entries(member: &Member, head: &Parts, after: &str) -> Result<Reply, Failure> {
     let after = feed::parse_position(after)
         .ok_or_else(|| Failure::bad(format!("after={after:?} is not INDEX-TERM-STAMP")))?;
-    let (local_time_ms, leader_time_ms) = (now_ms(), app.node.history_time_ms().await);
-    let is_current = reaches_quorum(&app.node).await;
-    let page = app.node.backup_log(after).await.map_err(unavailable)?;
-    app.admit_root(head).await?;
+    let (local_time_ms, leader_time_ms) = (now_ms(), member.node.history_time_ms().await);
+    let is_current = reaches_quorum(&member.node).await;
+    let page = member.node.backup_log(after).await.map_err(unavailable)?;
+    member.admit_root(head).await?;
     let reply = match page.frames {
         Some(frames) => reply::full(StatusCode::OK, BINARY, frames),
         None => Failure::new(StatusCode::GONE, "these log entries are not retained").reply(),
@@ -162,17 +167,17 @@ async fn entries(app: &App, head: &Parts, after: &str) -> Result<Reply, Failure>
     let dated_at = leader_time_ms.filter(|_| is_current);
     let dated_at = dated_at.map(|time| (DATED_AT, time.to_string()));
     let headers = current_at.into_iter().chain(dated_at).chain([applied]);
-    Ok(with_headers(app, reply, headers))
+    Ok(with_headers(member, reply, headers))
 }
 
 fn with_headers(
-    app: &App,
+    member: &Member,
     mut reply: Reply,
     values: impl IntoIterator<Item = (&'static str, String)>,
 ) -> Reply {
     let headers = reply.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(CLUSTER_ID, app.cluster_id.clone());
+    headers.insert(CLUSTER_ID, member.cluster_id.clone());
     for (name, value) in values {
         headers.insert(name, value.try_into().expect("digits and dashes"));
     }

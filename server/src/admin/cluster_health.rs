@@ -18,7 +18,7 @@ use super::metrics::scrape;
 use super::own_health::{self, Audience, OwnSurvey};
 use super::status::{self, MemberStatus};
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 
 /// A scrape waits for the file system. If that hangs, the status must still arrive in time.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,26 +57,30 @@ pub(super) struct Observation {
     is_redacted: bool,
 }
 
-pub(super) async fn serve(app: &App, root: Option<Reader>) -> Result<Reply, Failure> {
+pub(super) async fn serve(member: &Member, root: Option<Reader>) -> Result<Reply, Failure> {
     let cached = if root.is_some() {
-        &app.process.collections.root_health
+        &member.monitoring.collections.root_health
     } else {
-        &app.process.collections.public_health
+        &member.monitoring.collections.public_health
     };
-    let document = cached.get(assess_all(app.node.clone(), root)).await;
+    let document = cached.get(assess_all(member.node.clone(), root)).await;
     let document = document.ok_or_else(|| Failure::busy("the member is stopping"))?;
     Ok(uncached(reply::json(StatusCode::OK, document)))
 }
 
 /// `GET /admin/status`, of this member or of all that respond.
-pub(crate) async fn statuses(app: &App, head: &Parts, serves_v2: bool) -> Result<Reply, Failure> {
+pub(crate) async fn statuses(
+    member: &Member,
+    head: &Parts,
+    serves_v2: bool,
+) -> Result<Reply, Failure> {
     if head.method != Method::GET || !collect::is_wanted(head)? {
-        let served = status::serve(app, head, serves_v2).await;
+        let served = status::serve(member, head, serves_v2).await;
         return Ok(served.unwrap_or_else(|failure| failure.reply()));
     }
-    let root = Some(Reader::new(None, app.admit_root(head).await?.auth()));
-    let node = app.node.clone();
-    let document = app.process.collections.statuses.get(async move {
+    let root = Some(Reader::new(None, member.admit_root(head).await?.auth()));
+    let node = member.node.clone();
+    let document = member.monitoring.collections.statuses.get(async move {
         let all = collect::from_all::<Observation>(&node, &Query::Health { root }).await;
         let reports = all.into_iter().flat_map(|it| it.report);
         let complete = Vec::from_iter(reports.filter(|it| !it.is_redacted));
@@ -88,17 +92,17 @@ pub(crate) async fn statuses(app: &App, head: &Parts, serves_v2: bool) -> Result
 
 /// `None` if the member is stopping.
 pub(super) async fn observe(
-    app: &App,
+    member: &Member,
     root: Option<Reader>,
     serves_v2: bool,
 ) -> Option<Observation> {
     let audience = match root {
-        Some(root) if root.admit(&app.node).await.is_some() => Audience::Root { serves_v2 },
+        Some(root) if root.admit(&member.node).await.is_some() => Audience::Root { serves_v2 },
         Some(_) | None => Audience::Anyone,
     };
     let (survey, scraped) = tokio::join!(
-        OwnSurvey::take(app, audience, ReadCheck::Run),
-        timeout(SCRAPE_TIMEOUT, scrape(app, &app.process.scraper)),
+        OwnSurvey::take(member, audience, ReadCheck::Run),
+        timeout(SCRAPE_TIMEOUT, scrape(member, &member.process.scraper)),
     );
     let metrics = scraped.map(|response| {
         let text = String::from_utf8_lossy(response.body());
@@ -131,7 +135,7 @@ async fn assess_all(node: Node, root: Option<Reader>) -> String {
             // It may still serve its clients, so it does not count as unreachable.
             Err(_) => State::NotQueried,
         };
-        let member = own_health::member(&membership, id, name, is_root);
+        let member = own_health::listed(&membership, id, name, is_root);
         reports.push(Report { member, state });
     }
     let survey = own_health::survey(reports);

@@ -9,18 +9,19 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
+pub use crate::compat::app_handlers::{debug_log_level as log_level, debug_variables as variables};
 use crate::config::mask_secrets;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 
 /// `GET /debug/vars`: details of the process and its Raft state, for debugging.
-pub async fn variables(app: &App, method: &Method) -> Reply {
+pub(crate) async fn serve_variables(member: &Member, method: &Method) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
     }
     let arguments = mask_secrets(std::env::args_os());
-    let uptime = SystemTime::now().duration_since(app.started);
-    let raft = app.node.view().await.ok().map(|view| {
+    let uptime = SystemTime::now().duration_since(member.started);
+    let raft = member.node.view().await.ok().map(|view| {
         let status = view.status;
         json!({
             "id": status.id.to_string(),
@@ -51,7 +52,7 @@ pub async fn variables(app: &App, method: &Method) -> Reply {
 }
 
 /// `PUT /config/local/log`: changes the log level.
-pub async fn log_level<B>(app: &App, head: &Parts, body: B) -> Reply
+pub(crate) async fn serve_log_level<B>(member: &Member, head: &Parts, body: B) -> Reply
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
@@ -64,10 +65,10 @@ where
     if head.method != Method::PUT {
         return reply::not_allowed("PUT");
     }
-    if let Err(denied) = app.admit_root(head).await {
+    if let Err(denied) = member.admit_root(head).await {
         return Failure::from(denied).reply();
     }
-    let body = match app.read_json(head, body).await {
+    let body = match member.read_json(head, body).await {
         Ok(body) => body,
         Err(failure) => return failure.reply(),
     };
@@ -75,7 +76,7 @@ where
         Ok(wanted) => wanted.level,
         Err(_) => return Failure::bad("Invalid json body").reply(),
     };
-    if app.log_level.set(&wanted) {
+    if member.log_level.set(&wanted) {
         reply::empty(StatusCode::NO_CONTENT)
     } else {
         Failure::bad(format!("Invalid log level {wanted}")).reply()

@@ -16,7 +16,7 @@ use super::{limits, reserve, unavailable};
 use crate::admission::Record;
 use crate::auth::owner;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::usage::{HistorySpace, Space, SpaceQuery, Tally};
 
 const DEPTH_MAX: usize = 64;
@@ -27,13 +27,13 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 const WORKING_BYTES: usize = 4 << 20;
 
-pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
+pub(crate) async fn serve(member: &Member, head: &Parts) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
     let query = parse_query(head)?;
     let has_history = parameter(head, "history", "true or false", |it| it.parse().ok())?;
-    let (node, authorizer) = (&app.node, app.authorizer(head));
+    let (node, authorizer) = (&member.node, member.authorizer(head));
     authorizer.admit_any(Need::User).await?;
     let _charge = reserve(head, WORKING_BYTES).await?;
     let has_quorum = matches!(timeout(CATCH_UP_TIMEOUT, node.catch_up()).await, Ok(Ok(())));
@@ -42,7 +42,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let permit = authorizer.admit_any(Need::User).await?;
     let owner = owner::of_permit(&permit, Record::of(head).and_then(|it| it.client()));
     let (reader, wanted) = (permit.clone(), query.clone());
-    let count = app.node.offload(owner.clone(), move || {
+    let count = member.node.offload(owner.clone(), move || {
         let permissions = reader.auth().permissions(reader.user());
         let (range, mut tally) = (KeyRange::of_prefix(&wanted.prefix), Tally::new(wanted));
         let may_read_all = permissions.can_read(&range.key, &range.end);
@@ -58,7 +58,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     let mut space = Space {
         keys: (count.await).ok_or_else(|| Failure::busy("the member is stopping"))?,
         quota_bytes: node.quota_bytes(),
-        limits: limits::visible(app, &permit, is_wanted).await,
+        limits: limits::visible(member, &permit, is_wanted).await,
         ..Space::default()
     };
     if has_history == Some(true) && !has_quorum {

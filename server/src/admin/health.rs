@@ -18,8 +18,11 @@ use quorate_runtime::{Diagnostics, Node, View};
 
 pub use quorate_client::is_probe;
 
+pub use crate::compat::app_handlers::{
+    health_live as live, health_ready as ready, serve_health as health,
+};
 use crate::http::reply::{self, Reply};
-use crate::state::{App, is_out_of_space};
+use crate::member::{Member, is_out_of_space};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -60,18 +63,13 @@ pub(crate) fn is_liveness(target: &str) -> bool {
     }
 }
 
-/// `GET /health` without parameters.
-pub async fn health(app: &App, method: &Method) -> Reply {
-    health_with_query(app, method, "").await
-}
-
 /// `GET /health`, with etcd's parameters `serializable` and `exclude`.
-pub(crate) async fn health_with_query(app: &App, method: &Method, query: &str) -> Reply {
+pub(crate) async fn health_with_query(member: &Member, method: &Method, query: &str) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
     }
-    let reply = check_health(&app.node, query).await;
-    app.counts.health(reply.status().is_success());
+    let reply = check_health(&member.node, query).await;
+    member.counts.health(reply.status().is_success());
     reply
 }
 
@@ -120,8 +118,8 @@ fn corruption(node: &Node) -> Option<&'static str> {
 }
 
 /// `GET /livez`: whether the member's event loop responds.
-pub async fn live(app: &App, head: &Parts, which: &[u8]) -> Reply {
-    let failure = is_stuck(&app.node).await.then_some("not responding");
+pub(crate) async fn serve_livez(member: &Member, head: &Parts, which: &[u8]) -> Reply {
+    let failure = is_stuck(&member.node).await.then_some("not responding");
     report("livez", head, which, &[Check::new("member", failure)])
 }
 
@@ -134,8 +132,8 @@ async fn is_stuck(node: &Node) -> bool {
 }
 
 /// `GET /readyz`: whether this member can serve clients, and if not, why.
-pub async fn ready(app: &App, head: &Parts, which: &[u8]) -> Reply {
-    check_ready(&app.node, head, which, false).await
+pub(crate) async fn serve_readyz(member: &Member, head: &Parts, which: &[u8]) -> Reply {
+    check_ready(&member.node, head, which, false).await
 }
 
 async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool) -> Reply {

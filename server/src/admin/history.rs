@@ -25,7 +25,7 @@ use crate::admission::Record;
 use crate::auth::owner;
 use crate::calendar::write_rfc3339;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 
 const LIMIT_DEFAULT: usize = 1000;
 
@@ -38,12 +38,12 @@ enum At {
     Time(i64),
 }
 
-pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
+pub(crate) async fn changes(member: &Member, head: &Parts) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
     let (mut query, from) = parse_query(head)?;
-    let (authorizer, keys) = (app.authorizer(head), query.keys.clone());
+    let (authorizer, keys) = (member.authorizer(head), query.keys.clone());
     let permit = authorizer.admit_any(Need::Range(&keys)).await?;
     let is_root = permit.is_unrestricted();
     query.bytes_max = match Record::of(head).is_none_or(|it| it.budget().is_plentiful()) {
@@ -52,7 +52,7 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
     };
     let _charge = reserve(head, query.bytes_max / 3 * 4).await?;
     let owner = owner::of_permit(&permit, None);
-    let read = app.node.read_history_for(owner, move |history| {
+    let read = member.node.read_history_for(owner, move |history| {
         let view = history.view();
         let oldest = match is_root {
             true => view.oldest,
@@ -83,12 +83,12 @@ pub(crate) async fn changes(app: &App, head: &Parts) -> Result<Reply, Failure> {
     };
     authorizer.admit_any(need).await?;
     let mut reply = uncached(reply);
-    let cluster_id = app.cluster_id.clone();
+    let cluster_id = member.cluster_id.clone();
     reply.headers_mut().insert(CLUSTER_ID, cluster_id);
     Ok(reply)
 }
 
-pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> {
+pub(crate) async fn revision(member: &Member, head: &Parts) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
@@ -98,21 +98,22 @@ pub(crate) async fn revision(app: &App, head: &Parts) -> Result<Reply, Failure> 
             .or(number(text).map(At::Time))
     })?;
     let at = at.ok_or_else(|| Failure::bad("missing at=, a Unix time in milliseconds"))?;
-    let authorizer = app.authorizer(head);
+    let authorizer = member.authorizer(head);
     let owner = owner::of_permit(&authorizer.admit_any(Need::User).await?, None);
     let At::Time(at) = at else {
-        app.node
+        member
+            .node
             .catch_up()
             .await
             .map_err(|it| unavailable(it.into()))?;
         // Only the leader reports the time, because a follower's estimate of it may be far behind.
-        let is_leader = *app.node.leader_changes().borrow() == Some(app.node.id());
-        let time_ms = app.node.history_time_ms().await.filter(|_| is_leader);
-        let revision = app.node.v3_header().revision.to_string();
+        let is_leader = *member.node.leader_changes().borrow() == Some(member.node.id());
+        let time_ms = member.node.history_time_ms().await.filter(|_| is_leader);
+        let revision = member.node.v3_header().revision.to_string();
         let document = json!({ "revision": revision, "timeMs": time_ms });
         return Ok(uncached(reply::json(StatusCode::OK, document.to_string())));
     };
-    let read = app
+    let read = member
         .node
         .read_history_for(owner, move |it| it.revision_at(at));
     let found = read.await.map_err(unavailable)?;

@@ -17,30 +17,34 @@ use crate::admission::rules;
 use crate::auth::driver::{proposed, try_catch_up};
 use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::usage::RuleUse;
 
-pub(crate) async fn serve(app: &App, head: &Parts, body: impl ByteBody) -> Result<Reply, Failure> {
+pub(crate) async fn serve(
+    member: &Member,
+    head: &Parts,
+    body: impl ByteBody,
+) -> Result<Reply, Failure> {
     let rules = match head.method {
         Method::GET => {
-            let authorizer = app.authorizer(head);
+            let authorizer = member.authorizer(head);
             authorizer.admit_any(Need::User).await?;
-            try_catch_up(&app.node).await;
+            try_catch_up(&member.node).await;
             // Catching up may have enabled authentication or revoked a permission.
-            visible(app, &authorizer.admit_any(Need::User).await?, |_| true).await
+            visible(member, &authorizer.admit_any(Need::User).await?, |_| true).await
         }
         Method::PUT => {
-            app.admit_root(head).await?;
-            set(app, head, &app.read_json(head, body).await?).await?
+            member.admit_root(head).await?;
+            set(member, head, &member.read_json(head, body).await?).await?
         }
         Method::DELETE => {
-            app.admit_root(head).await?;
+            member.admit_root(head).await?;
             let subject = parse_subject(head)?;
             // The audit log has the response but not the query, so the response names the rule.
-            try_catch_up(&app.node).await;
-            let removed = describe(app, &subject).await;
+            try_catch_up(&member.node).await;
+            let removed = describe(member, &subject).await;
             let missing = || Failure::missing("there is no rule for exactly this prefix or user");
-            change(app, head, &|it| {
+            change(member, head, &|it| {
                 it.remove_rule(&subject).ok_or_else(missing)
             })
             .await?;
@@ -53,7 +57,7 @@ pub(crate) async fn serve(app: &App, head: &Parts, body: impl ByteBody) -> Resul
 }
 
 pub(super) async fn visible(
-    app: &App,
+    member: &Member,
     permit: &Permit,
     is_wanted: impl Fn(&Rule) -> bool,
 ) -> Vec<RuleUse> {
@@ -63,10 +67,10 @@ pub(super) async fn visible(
         None => permissions.is_root() || rule.user() == permit.user(),
     };
     let is_shown = |rule: &Rule| is_wanted(rule) && may_see(rule);
-    rules::report(&app.node, permit.auth(), is_shown).await
+    rules::report(&member.node, permit.auth(), is_shown).await
 }
 
-async fn set(app: &App, head: &Parts, body: &[u8]) -> Result<Vec<RuleUse>, Failure> {
+async fn set(member: &Member, head: &Parts, body: &[u8]) -> Result<Vec<RuleUse>, Failure> {
     let subject = parse_subject(head)?;
     let fields: Map<String, Value> = serde_json::from_slice(body)
         .map_err(|_| Failure::bad("the body must be a JSON object, such as {\"keys\": 1000}"))?;
@@ -76,14 +80,14 @@ async fn set(app: &App, head: &Parts, body: &[u8]) -> Result<Vec<RuleUse>, Failu
         let edit = auth.set_rule(subject.clone(), allowance);
         edit.map_err(|error| Failure::bad(error.to_string()))
     };
-    change(app, head, &decide).await?;
-    Ok(describe(app, &subject).await)
+    change(member, head, &decide).await?;
+    Ok(describe(member, &subject).await)
 }
 
-async fn describe(app: &App, subject: &Subject) -> Vec<RuleUse> {
-    let auth = app.node.auth();
+async fn describe(member: &Member, subject: &Subject) -> Vec<RuleUse> {
+    let auth = member.node.auth();
     let is_named = |rule: &Rule| rule.subject == *subject;
-    rules::report(&app.node, &auth, is_named).await
+    rules::report(&member.node, &auth, is_named).await
 }
 
 fn parse_subject(head: &Parts) -> Result<Subject, Failure> {
@@ -122,11 +126,11 @@ fn merge(mut allowance: Allowance, fields: &Map<String, Value>) -> Result<Allowa
 /// Commits the edit that `decide` computes, and calls it again if users, roles or rules change
 /// first. An edit without an effect is not proposed, because it would raise the auth revision.
 async fn change(
-    app: &App,
+    member: &Member,
     head: &Parts,
     decide: &(dyn Fn(&Auth) -> Result<AuthEdit, Failure> + Sync),
 ) -> Result<(), Failure> {
-    let (node, authorizer) = (&app.node, app.authorizer(head));
+    let (node, authorizer) = (&member.node, member.authorizer(head));
     let failed = |error| Failure::busy(format!("cannot change the rule: {error}"));
     node.catch_up().await.map_err(failed)?;
     node.v3_ready().await.map_err(|error| {

@@ -17,9 +17,10 @@ use super::findings::{Finding, counters};
 use super::health::ReadCheck;
 use super::own_health::{Audience, OwnSurvey};
 use super::{cluster_health, reserve};
+pub use crate::compat::app_handlers::serve_metrics as serve;
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::sync::stopping;
 use crate::telemetry::scrape::Scraper;
 
@@ -28,57 +29,63 @@ const RESPONSE_BYTES: usize = 128 << 10;
 /// A finding about a counter outlasts its ten minutes by up to this long.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
 
-pub(crate) async fn serve_charged(app: &App, head: &Parts, scraper: &Scraper) -> Reply {
-    match scrape_charged(app, head, scraper).await {
+pub(crate) async fn serve_charged(member: &Member, head: &Parts, scraper: &Scraper) -> Reply {
+    match scrape_charged(member, head, scraper).await {
         Ok(response) => response.map(Body::Full),
         Err(failure) => failure.reply(),
     }
 }
 
 /// Responds to any method with the metrics in Prometheus text format 0.0.4.
-pub async fn serve(app: &App) -> Reply {
-    scrape(app, &app.process.scraper).await.map(Body::Full)
+pub(crate) async fn serve_uncharged(member: &Member) -> Reply {
+    scrape(member, &member.process.scraper)
+        .await
+        .map(Body::Full)
 }
 
 /// `GET /admin/health`. With `details=true`, it needs the root role and reveals more.
-pub(crate) async fn findings(app: &App, head: &Parts, serves_v2: bool) -> Result<Reply, Failure> {
+pub(crate) async fn findings(
+    member: &Member,
+    head: &Parts,
+    serves_v2: bool,
+) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
     let mut parameters = head.uri.query().unwrap_or_default().split('&');
     let root = if parameters.any(|parameter| parameter == "details=true") {
-        Some(Reader::new(None, app.admit_root(head).await?.auth()))
+        Some(Reader::new(None, member.admit_root(head).await?.auth()))
     } else {
         None
     };
     if collect::is_wanted(head)? {
-        return cluster_health::serve(app, root).await;
+        return cluster_health::serve(member, root).await;
     }
     let audience = root.map_or(Audience::Anyone, |_| Audience::Root { serves_v2 });
-    let survey = OwnSurvey::take(app, audience, ReadCheck::Run).await;
+    let survey = OwnSurvey::take(member, audience, ReadCheck::Run).await;
     let survey = survey.map_err(|error| Failure::busy(error.to_string()))?;
-    let metrics = scrape_charged(app, head, &app.process.scraper).await?;
+    let metrics = scrape_charged(member, head, &member.process.scraper).await?;
     Ok(survey.reply(&String::from_utf8_lossy(metrics.body())))
 }
 
 /// Samples the counters that the health checks read, and records the findings that appear or clear,
 /// until the member stops.
-pub(crate) async fn sample(app: Arc<App>) {
-    let mut shutdown = pin!(stopping(&app.node));
-    let mut recorder = app
-        .process
+pub(crate) async fn sample(member: Arc<Member>) {
+    let mut shutdown = pin!(stopping(&member.node));
+    let mut recorder = member
+        .monitoring
         .health
         .events
-        .get()
-        .cloned()
+        .clone()
         .map(FindingRecorder::new);
     while timeout(SAMPLE_INTERVAL, &mut shutdown).await.is_err() {
-        let Ok(mut survey) = OwnSurvey::take(&app, Audience::Anyone, ReadCheck::Skip).await else {
+        let Ok(mut survey) = OwnSurvey::take(&member, Audience::Anyone, ReadCheck::Skip).await
+        else {
             continue;
         };
         survey.hide_rule_names();
-        let app = Arc::clone(&app);
-        let findings = spawn_blocking(move || take_sample(&app, survey)).await;
+        let member = Arc::clone(&member);
+        let findings = spawn_blocking(move || take_sample(&member, survey)).await;
         if let (Ok(findings), Some(recorder)) = (findings, &mut recorder) {
             recorder.update(&findings);
         }
@@ -86,10 +93,11 @@ pub(crate) async fn sample(app: Arc<App>) {
 }
 
 #[inline(never)] // `benches/instructions.py` finds periodic work by name.
-fn take_sample(app: &App, mut survey: OwnSurvey) -> Vec<Finding> {
-    app.process.look_at_process();
-    let text = app.node.metrics().encode() + &survey.encode_rules();
-    app.process
+fn take_sample(member: &Member, mut survey: OwnSurvey) -> Vec<Finding> {
+    member.process.look_at_process();
+    let text = member.node.metrics().encode() + &survey.encode_rules();
+    member
+        .monitoring
         .health
         .counters
         .push(Instant::now(), counters(&text));
@@ -97,22 +105,22 @@ fn take_sample(app: &App, mut survey: OwnSurvey) -> Vec<Finding> {
 }
 
 async fn scrape_charged(
-    app: &App,
+    member: &Member,
     head: &Parts,
     scraper: &Scraper,
 ) -> Result<Response<Bytes>, Failure> {
     let _charge = reserve(head, RESPONSE_BYTES).await?;
-    Ok(scrape(app, scraper).await)
+    Ok(scrape(member, scraper).await)
 }
 
-pub(super) async fn scrape(app: &App, scraper: &Scraper) -> Response<Bytes> {
+pub(super) async fn scrape(member: &Member, scraper: &Scraper) -> Response<Bytes> {
     // The survey refreshes the gauges. If the member has stopped, the last values are served.
     let (sender, mut survey) = oneshot::channel();
     let refresh = async {
-        let taken = Box::pin(OwnSurvey::take(app, Audience::Anyone, ReadCheck::Skip)).await;
+        let taken = Box::pin(OwnSurvey::take(member, Audience::Anyone, ReadCheck::Skip)).await;
         let _ = sender.send(taken);
     };
-    let (process, node) = (Arc::clone(&app.process), app.node.clone());
+    let (process, node) = (Arc::clone(&member.process), member.node.clone());
     let encode = move || {
         process.look_at_process();
         let mut text = node.metrics().encode();

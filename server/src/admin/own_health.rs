@@ -13,12 +13,12 @@ use quorate_core::{NodeId, RequestError};
 use quorate_runtime::encode_metrics;
 use serde_json::{Value, json};
 
-use super::findings::{Finding, Member, Report, State, Survey, assess, notes, tolerance};
+use super::findings::{self, Finding, Report, State, Survey, assess, notes, tolerance};
 use super::health::{ReadCheck, failed_checks};
 use super::status::MemberStatus;
 use super::{limits, public_status, status, top};
 use crate::http::reply::{self, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::usage::RuleUse;
 
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +37,7 @@ pub(super) struct OwnSurvey {
 
 impl OwnSurvey {
     pub(super) async fn take(
-        app: &App,
+        member: &Member,
         audience: Audience,
         read: ReadCheck,
     ) -> Result<Self, RequestError> {
@@ -45,12 +45,12 @@ impl OwnSurvey {
             Audience::Anyone => (false, false),
             Audience::Root { serves_v2 } => (true, serves_v2),
         };
-        let node = &app.node;
+        let node = &member.node;
         // Read first, so that the status names the leader that served the read.
         let read_failure = read.failure(node).await;
         let (view, diagnostics) = (node.view().await?, node.diagnostics().await?);
-        let mut status = status::describe(app, &view, &diagnostics, serves_v2).await;
-        status.load = Some(top::for_doctor(app, is_root));
+        let mut status = status::describe(member, &view, &diagnostics, serves_v2).await;
+        status.load = Some(top::for_doctor(member, is_root));
         if !is_root {
             status = public_status::of(status);
         }
@@ -68,19 +68,19 @@ impl OwnSurvey {
                 None
             };
             let (name, state) = match (own_state, peer) {
-                (Some(state), _) => (app.name.clone(), state),
+                (Some(state), _) => (member.name.clone(), state),
                 (None, Some(peer)) => (peer.name.clone(), State::NotQueried),
                 (None, None) => (String::new(), State::Unstarted),
             };
-            let member = member(&diagnostics.membership, *id, name, is_root);
+            let member = listed(&diagnostics.membership, *id, name, is_root);
             reports.push(Report { member, state });
         }
         // A member that is joining may not have applied its own addition yet.
         reports.extend(own.map(|state| {
-            let member = member(
+            let member = listed(
                 &diagnostics.membership,
                 node.id(),
-                app.name.clone(),
+                member.name.clone(),
                 is_root,
             );
             Report { member, state }
@@ -156,10 +156,15 @@ impl OwnSurvey {
     }
 }
 
-pub(super) fn member(membership: &Membership, id: NodeId, name: String, is_root: bool) -> Member {
+pub(super) fn listed(
+    membership: &Membership,
+    id: NodeId,
+    name: String,
+    is_root: bool,
+) -> findings::Member {
     let info = membership.members().get(&id);
     let peer_urls = info.filter(|_| is_root).map(|it| it.peer_urls.clone());
-    Member {
+    findings::Member {
         id: id.to_string(),
         name,
         peer_urls: peer_urls.unwrap_or_default(),

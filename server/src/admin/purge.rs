@@ -21,7 +21,7 @@ use tracing::info;
 use super::unavailable;
 use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 
 /// A purge, and one member's progress with it.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -58,17 +58,21 @@ impl PurgeProgress {
     }
 }
 
-pub(crate) async fn serve(app: &App, head: &Parts, body: impl ByteBody) -> Result<Reply, Failure> {
+pub(crate) async fn serve(
+    member: &Member,
+    head: &Parts,
+    body: impl ByteBody,
+) -> Result<Reply, Failure> {
     if head.method != Method::GET && head.method != Method::POST {
         return Ok(reply::not_allowed("GET,POST"));
     }
-    app.admit_root(head).await?;
+    member.admit_root(head).await?;
     let mut confirmed = None;
     let wanted = if head.method == Method::GET {
         let mut parameters = head.uri.query().unwrap_or_default().split('&');
         parameters.find_map(|it| it.strip_prefix("revision=").map(Value::from))
     } else {
-        let body = app.read_json(head, body).await?;
+        let body = member.read_json(head, body).await?;
         let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
         if let Some(through) = document.get("through") {
             let invalid = || Failure::bad("`through` must be a whole number");
@@ -76,10 +80,10 @@ pub(crate) async fn serve(app: &App, head: &Parts, body: impl ByteBody) -> Resul
         }
         document.get("revision").cloned()
     };
-    let node = &app.node;
+    let node = &member.node;
     node.catch_up().await.map_err(unavailable)?;
     // Catching up may have enabled authentication or revoked the role.
-    let permit = app.admit_root(head).await?;
+    let permit = member.admit_root(head).await?;
     node.v3_ready().await.map_err(rejected)?;
     let current = node.v3_header().revision;
     // A bad request must not raise the cluster format, which is irreversible.

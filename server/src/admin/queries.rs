@@ -11,7 +11,7 @@ use super::collect::Query;
 use super::{cluster_health, top, traffic};
 use crate::admission::Budget;
 use crate::auth::owner;
-use crate::state::App;
+use crate::member::Member;
 use crate::sync::stopping;
 
 /// Enough for all that the members of a large cluster may ask at once.
@@ -20,15 +20,15 @@ const CONCURRENT_MAX: usize = 64;
 /// Runs until the member stops.
 pub(crate) async fn serve(
     mut queries: mpsc::Receiver<MemberQuery>,
-    app: Arc<App>,
+    member: Arc<Member>,
     budget: Arc<Budget>,
     serves_v2: bool,
 ) {
-    let (app, budget) = (&app, &budget);
+    let (member, budget) = (&member, &budget);
     let handle = |query: MemberQuery| async move {
         let mut reply = query.reply;
         tokio::select! {
-            response = respond(app, budget, serves_v2, &query.request) => {
+            response = respond(member, budget, serves_v2, &query.request) => {
                 let _ = reply.send(Ok(json!(response).to_string().into()));
             }
             () = reply.closed() => {}
@@ -37,12 +37,12 @@ pub(crate) async fn serve(
     let queries = stream::poll_fn(|context| queries.poll_recv(context));
     tokio::select! {
         () = queries.for_each_concurrent(CONCURRENT_MAX, handle) => {}
-        () = stopping(&app.node) => {}
+        () = stopping(&member.node) => {}
     }
 }
 
 async fn respond(
-    app: &App,
+    member: &Member,
     budget: &Arc<Budget>,
     serves_v2: bool,
     request: &[u8],
@@ -53,20 +53,20 @@ async fn respond(
             ago,
             length,
         } => {
-            let permit = reader.admit(&app.node).await;
+            let permit = reader.admit(&member.node).await;
             let permit = permit.ok_or("it has other users and roles, because one member lags")?;
             let owner = owner::of_permit(&permit, None);
-            let report = top::report(app, Some(Arc::clone(budget)), permit, owner, ago, length);
+            let report = top::report(member, Some(Arc::clone(budget)), permit, owner, ago, length);
             Ok(report.await.ok_or("it is stopping")?)
         }
         Query::Health { root } => {
-            let report = cluster_health::observe(app, root, serves_v2).await;
+            let report = cluster_health::observe(member, root, serves_v2).await;
             Ok(json!(report.ok_or("it is stopping")?))
         }
         Query::Events => {
-            let log = app.process.health.events.get();
+            let log = member.monitoring.health.events.as_ref();
             Ok(json!(log.ok_or("it keeps no events")?.events()))
         }
-        Query::Traffic => Ok(json!(traffic::Series::of(app))),
+        Query::Traffic => Ok(json!(traffic::Series::of(member))),
     }
 }

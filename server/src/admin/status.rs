@@ -16,7 +16,7 @@ use crate::admin::{top, unavailable};
 use crate::admission::rules;
 use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::sync::lock;
 use crate::telemetry::health_inputs::Obstacle;
 pub use crate::telemetry::recent::LoggedError;
@@ -202,26 +202,30 @@ impl MemberStatus {
     }
 }
 
-pub(super) async fn serve(app: &App, head: &Parts, serves_v2: bool) -> Result<Reply, Failure> {
+pub(super) async fn serve(
+    member: &Member,
+    head: &Parts,
+    serves_v2: bool,
+) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
-    app.admit_root(head).await?;
-    let view = app.node.view().await.map_err(unavailable)?;
-    let diagnostics = app.node.diagnostics().await.map_err(unavailable)?;
-    let mut status = describe(app, &view, &diagnostics, serves_v2).await;
-    status.load = Some(top::for_doctor(app, true));
+    member.admit_root(head).await?;
+    let view = member.node.view().await.map_err(unavailable)?;
+    let diagnostics = member.node.diagnostics().await.map_err(unavailable)?;
+    let mut status = describe(member, &view, &diagnostics, serves_v2).await;
+    status.load = Some(top::for_doctor(member, true));
     let document = serde_json::to_string(&status).expect("strings and numbers");
     Ok(reply::json(StatusCode::OK, document + "\n"))
 }
 
 pub(super) async fn describe(
-    app: &App,
+    member: &Member,
     view: &View,
     diagnostics: &Diagnostics,
     serves_v2: bool,
 ) -> MemberStatus {
-    let (node, inputs) = (&app.node, &app.process.health);
+    let (node, inputs) = (&member.node, &member.monitoring.health);
     // The retained log is locked while it is written, so a timeout also means a backup.
     let retention = timeout(RETENTION_TIMEOUT, node.backup_log_remaining()).await;
     let (raft, disk) = (&view.status, &diagnostics.disk);
@@ -255,11 +259,11 @@ pub(super) async fn describe(
     });
     let hashes = diagnostics.recent_hashes.iter();
     let (format, now) = (diagnostics.membership.format(), Instant::now());
-    app.process.set_disk_free(disk.available_bytes);
+    member.process.set_disk_free(disk.available_bytes);
     MemberStatus {
         id: raft.id.to_string(),
-        name: app.name.clone(),
-        uptime_seconds: app.started.elapsed().unwrap_or_default().as_secs(),
+        name: member.name.clone(),
+        uptime_seconds: member.started.elapsed().unwrap_or_default().as_secs(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         leader: raft.leader.map(|leader| leader.to_string()),
         term: raft.term.0,
@@ -279,35 +283,35 @@ pub(super) async fn describe(
         disk_full: disk.is_full,
         wal_disk_bytes: disk.wal_space,
         misplaced_log: (node.misplaced_log()).map(|it| (it.problem.clone(), it.remedy.clone())),
-        forced_from: inputs.forced_from.get().cloned(),
+        forced_from: inputs.forced_from.clone(),
         quota_exceeded: node.is_quota_exceeded(),
         backup_expected: retention != Ok(Duration::ZERO),
         lost_timeline: lock(&inputs.lost_timeline).clone(),
-        doubts: inputs.doubts.get().cloned().unwrap_or_default(),
+        doubts: inputs.doubts.clone(),
         backup_doubts: lock(&inputs.backup_doubts).clone(),
         backup_alerts: lock(&inputs.backup_alerts).clone(),
         leader_priority: Some(diagnostics.leader_priority),
         recent_elections: Some(diagnostics.recent_elections),
         oldest_disk_operation_seconds: Some(disk.oldest_operation.as_secs_f64()),
         recent_errors: Some(recent::errors()),
-        token_key: inputs.token_key.get().cloned(),
-        request_limits: inputs.request_limits.get().copied(),
+        token_key: inputs.token_key.clone(),
+        request_limits: inputs.request_limits,
         clock_seconds: UNIX_EPOCH.elapsed().ok().map(|it| it.as_secs()),
         counters_ten_minutes_ago: Some(inputs.counters.before(now, WINDOW)),
         counters_one_minute_ago: inputs.counters.before(now, Duration::from_secs(60)),
-        client_certificates_required: Some(inputs.requires_certificates.get() == Some(&true)),
-        has_peer_certificates: inputs.has_peer_certificates.get() == Some(&true),
-        settings: inputs.settings.get().cloned().unwrap_or_default(),
+        client_certificates_required: Some(inputs.requires_certificates),
+        has_peer_certificates: inputs.has_peer_certificates,
+        settings: inputs.settings.clone(),
         obstacles: lock(&inputs.obstacles).clone(),
         stuck_clients: inputs.stuck_clients(view, now),
         crash_ages: inputs
             .events
-            .get()
+            .as_ref()
             .map(|it| it.crash_ages())
             .unwrap_or_default(),
         leader_silence_seconds: diagnostics.leader_silence.map(|it| it.as_secs()),
         old_cluster_runs: Some(diagnostics.is_predecessor_dialing),
-        roles: Some(roles(app, view, diagnostics)),
+        roles: Some(roles(member, view, diagnostics)),
         load: None,
         limits,
         auth_enabled: auth.is_enabled(),
@@ -323,7 +327,7 @@ pub(super) async fn describe(
     }
 }
 
-fn roles(app: &App, view: &View, diagnostics: &Diagnostics) -> Roles {
+fn roles(member: &Member, view: &View, diagnostics: &Diagnostics) -> Roles {
     let membership = &diagnostics.membership;
     let applied = membership.configuration();
     let future = membership
@@ -334,6 +338,6 @@ fn roles(app: &App, view: &View, diagnostics: &Diagnostics) -> Roles {
         voters: applied.voters.iter().map(ToString::to_string).collect(),
         future_voters: future.map(|(id, _)| id.to_string()).collect(),
         changing: applied.is_joint() || view.status.configuration != *applied,
-        demotion_obstacle: app.process.health.demotion_obstacle(diagnostics),
+        demotion_obstacle: member.monitoring.health.demotion_obstacle(diagnostics),
     }
 }

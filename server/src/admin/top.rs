@@ -19,7 +19,7 @@ use super::{limits, traffic};
 use crate::admission::{Budget, Record};
 use crate::auth::owner;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::sync::stopping;
 use crate::telemetry::process::{busy_times, cpu_time};
 use crate::usage::{FRAME, KEPT, Report, Vitals};
@@ -30,7 +30,7 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const DOCTOR_PERIOD: Duration = Duration::from_secs(60);
 
-pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
+pub(crate) async fn serve(member: &Member, head: &Parts) -> Result<Reply, Failure> {
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
@@ -41,12 +41,19 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
     };
     let ago = seconds("ago", 0)?.unwrap_or_default();
     let length = seconds("seconds", 1)?.unwrap_or(PERIOD_DEFAULT);
-    let permit = app.authorizer(head).admit_any(Need::User).await?;
+    let permit = member.authorizer(head).admit_any(Need::User).await?;
     let owner = owner::of_permit(&permit, Record::of(head).and_then(|it| it.client()));
     let document = if collect::is_wanted(head)? {
-        let turn = timeout(TURN_TIMEOUT, app.process.collections.top.acquire(owner, 1)).await;
+        let turn = timeout(
+            TURN_TIMEOUT,
+            member.monitoring.collections.top.acquire(owner, 1),
+        )
+        .await;
         let turn = turn.map_err(|_| Failure::busy("too many clients are asking for the load"))?;
-        let (node, reader) = (app.node.clone(), Reader::new(permit.user(), permit.auth()));
+        let (node, reader) = (
+            member.node.clone(),
+            Reader::new(permit.user(), permit.auth()),
+        );
         // The task keeps the turn even if the caller leaves, because the members go on working.
         let task = tokio::spawn(async move {
             let _turn = turn;
@@ -63,7 +70,7 @@ pub(crate) async fn serve(app: &App, head: &Parts) -> Result<Reply, Failure> {
         task.await.ok()
     } else {
         let budget = Record::of(head).map(|record| Arc::clone(record.budget()));
-        report(app, budget, permit, owner, ago, length).await
+        report(member, budget, permit, owner, ago, length).await
     };
     let document = document.ok_or_else(|| Failure::busy("the member is stopping"))?;
     Ok(uncached(reply::json(
@@ -83,18 +90,18 @@ async fn all_reports(node: &Node, query: &Query) -> Value {
 
 /// This member's report, as far as `permit` allows. `None` if the member is stopping.
 pub(super) async fn report(
-    app: &App,
+    member: &Member,
     budget: Option<Arc<Budget>>,
     permit: Permit,
     owner: Owner,
     ago: Duration,
     length: Duration,
 ) -> Option<Value> {
-    let view = app.node.view().await.ok()?;
-    let limits = limits::visible(app, &permit, |_| true).await;
-    let (activity, node) = (Arc::clone(&app.process.activity), app.node.clone());
+    let view = member.node.view().await.ok()?;
+    let limits = limits::visible(member, &permit, |_| true).await;
+    let (activity, node) = (Arc::clone(&member.monitoring.activity), member.node.clone());
     activity.leases.refresh(&node).await;
-    let document = app.node.offload(owner, move || {
+    let document = member.node.offload(owner, move || {
         if let Some(budget) = budget {
             budget.collect_activity(node.v3_header().revision);
         }
@@ -110,8 +117,8 @@ pub(super) async fn report(
 }
 
 /// The input of the check `bottleneck`. Only root may learn the heaviest client and its request.
-pub(super) fn for_doctor(app: &App, is_root: bool) -> Report {
-    let (activity, mut report) = (&app.process.activity, Report::default());
+pub(super) fn for_doctor(member: &Member, is_root: bool) -> Report {
+    let (activity, mut report) = (&member.monitoring.activity, Report::default());
     report.summary = activity.summary(DOCTOR_PERIOD);
     if is_root && report.summary.slow > 0 {
         let all = activity.report(Duration::ZERO, DOCTOR_PERIOD, None);
@@ -126,23 +133,23 @@ pub(super) fn for_doctor(app: &App, is_root: bool) -> Report {
     report
 }
 
-pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
+pub(crate) async fn sample(member: Arc<Member>, budget: Arc<Budget>) {
     let sampling = async {
-        let mut last = Meters::read(&app.node);
+        let mut last = Meters::read(&member.node);
         loop {
-            traffic::sample_delayed_calls(&app).await;
+            traffic::sample_delayed_calls(&member).await;
             sleep(FRAME).await;
             // An overloaded member may refuse this, and its frames matter most then.
-            let diagnostics = app.node.diagnostics().await.into_iter();
+            let diagnostics = member.node.diagnostics().await.into_iter();
             let peers = diagnostics.flat_map(|it| it.peers.into_values());
             let round_trips = peers.filter_map(|peer| Some((peer.name, peer.round_trip?)));
-            let (app, budget) = (Arc::clone(&app), Arc::clone(&budget));
-            let close = move || close_frame(&app, &budget, &last, round_trips.collect());
+            let (member, budget) = (Arc::clone(&member), Arc::clone(&budget));
+            let close = move || close_frame(&member, &budget, &last, round_trips.collect());
             last = spawn_blocking(close).await.ok()?;
         }
     };
     tokio::select! {
-        () = stopping(&app.node) => {}
+        () = stopping(&member.node) => {}
         // It ends only if its blocking task fails.
         None::<()> = sampling => {}
     }
@@ -151,15 +158,15 @@ pub(crate) async fn sample(app: Arc<App>, budget: Arc<Budget>) {
 /// Ends the frame that began at `last`, and returns the meters at which the next one begins.
 #[inline(never)] // `benches/instructions.py` finds periodic work by name.
 fn close_frame(
-    app: &App,
+    member: &Member,
     budget: &Budget,
     last: &Meters,
     round_trips: BTreeMap<String, Duration>,
 ) -> Meters {
-    budget.collect_activity(app.node.v3_header().revision);
-    let now = Meters::read(&app.node);
+    budget.collect_activity(member.node.v3_header().revision);
+    let now = Meters::read(&member.node);
     let vitals = now.since(last, round_trips);
-    app.process.activity.close_frame(vitals);
+    member.monitoring.activity.close_frame(vitals);
     now
 }
 

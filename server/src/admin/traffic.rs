@@ -13,7 +13,7 @@ use super::collect::{self, Query};
 use super::history::uncached;
 use crate::admission::rules;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::usage::{FRAME, Interval, KEPT, Latencies};
 
 /// Where a member of 0.3.0 collects the totals, on the peer URLs.
@@ -29,10 +29,10 @@ pub(super) struct Series {
 }
 
 impl Series {
-    pub(super) fn of(app: &App) -> Self {
-        let delayed = app.process.delayed_calls.borrow();
+    pub(super) fn of(member: &Member) -> Self {
+        let delayed = member.monitoring.delayed_calls.borrow();
         Self {
-            intervals: app.process.activity.intervals(),
+            intervals: member.monitoring.activity.intervals(),
             delayed: Vec::from_iter(delayed.iter().map(|(at, count)| (at.elapsed(), *count))),
         }
     }
@@ -45,26 +45,26 @@ impl Series {
     }
 }
 
-pub(super) async fn sample_delayed_calls(app: &App) {
-    let (process, auth) = (&app.process, app.node.auth());
-    let rules = rules::report(&app.node, &auth, |_| true).await;
-    process.delayed_calls.send_modify(|samples| {
+pub(super) async fn sample_delayed_calls(member: &Member) {
+    let (monitoring, auth) = (&member.monitoring, member.node.auth());
+    let rules = rules::report(&member.node, &auth, |_| true).await;
+    monitoring.delayed_calls.send_modify(|samples| {
         samples.retain(|(at, _)| at.elapsed() < KEPT + FRAME);
         samples.push((Instant::now(), rules.iter().map(|it| it.delayed).sum()));
     });
 }
 
-pub(crate) fn for_peers(app: &App) -> Reply {
-    let intervals = json!(app.process.activity.intervals());
+pub(crate) fn for_peers(member: &Member) -> Reply {
+    let intervals = json!(member.monitoring.activity.intervals());
     reply::json(StatusCode::OK, intervals.to_string())
 }
 
-pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
+pub(crate) async fn serve(member: &Member, head: &Parts) -> Reply {
     if head.method != Method::GET {
         return reply::not_allowed("GET");
     }
-    let cached = &app.process.collections.traffic;
-    match cached.get(describe(app.node.clone())).await {
+    let cached = &member.monitoring.collections.traffic;
+    match cached.get(describe(member.node.clone())).await {
         Some(document) => uncached(reply::json(StatusCode::OK, document)),
         None => Failure::busy("the member is stopping").reply(),
     }

@@ -7,8 +7,8 @@ use quorate_runtime::PeerTls;
 use quorate_util::zones::resolvable;
 
 use super::UsageError;
+use super::compat::Extended;
 use super::discovery::{DiscoveryOptions, METHOD_FLAGS};
-use super::extended::Extended;
 use super::flags::{Flags, Origins};
 use super::proxy;
 use super::statefulset::StatefulSet;
@@ -46,7 +46,8 @@ pub struct Cluster {
     pub tls: PeerTls,
     origins: Origins,
     has_default_peer_urls: bool,
-    pub(super) extended: Extended,
+    /// Set only on behalf of [`Options`](super::Options).
+    pub(super) extended: Option<Box<Extended>>,
     pub(crate) statefulset: Option<StatefulSet>,
     /// The service for [`BootstrapMethod::Discovery`], if it uses the v3 API.
     pub(crate) v3_discovery: Option<DiscoveryOptions>,
@@ -108,7 +109,7 @@ impl Cluster {
             listen_urls,
             origins: flags.origins(),
             has_default_peer_urls: !flags.is_given("initial-advertise-peer-urls"),
-            extended: Extended::check(flags, warnings)?,
+            extended: None,
         })
     }
 

@@ -12,7 +12,7 @@ use quorate_runtime::is_formatted;
 use super::flags::Flags;
 pub use super::hints::closest;
 use super::warnings::Warnings;
-use super::{LogOutput, Options, hints, values};
+use super::{LogOutput, Settings, hints, values};
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -179,42 +179,42 @@ pub(super) fn check_amounts(flags: &mut Flags, warnings: &mut Warnings) {
     }
 }
 
-pub(super) fn check_paths(options: &Options, warnings: &mut Warnings) {
-    let (extended, mut found) = (options.extended(), Vec::new());
+pub(super) fn check_paths(settings: &Settings, warnings: &mut Warnings) {
+    let mut found = Vec::new();
     // The default directory comes from `--name`, which may have a colon.
-    if options.data_dir.extension() != Some("quorate".as_ref()) {
-        found.extend(path("--data-dir", &options.data_dir));
+    if settings.data_dir.extension() != Some("quorate".as_ref()) {
+        found.extend(path("--data-dir", &settings.data_dir));
     }
-    let (used, swapped) = (&options.data_dir, options.data_dir.join("quorate"));
+    let (used, swapped) = (&settings.data_dir, settings.data_dir.join("quorate"));
     if is_formatted(used) && is_formatted(&swapped) {
         found.push(format!(
             "{used:?} holds two clusters, and the one in {swapped:?} is not served; move away the \
              files of the one that you do not need"
         ));
     }
-    found.extend((extended.wal_dir.as_ref()).and_then(|it| path("--wal-dir", it)));
-    let logs = extended.logs.outputs.iter().filter_map(|it| match it {
+    found.extend((settings.wal_dir.as_ref()).and_then(|it| path("--wal-dir", it)));
+    let logs = settings.logs.outputs.iter().filter_map(|it| match it {
         LogOutput::File(file) => Some(("--log-outputs", file)),
         LogOutput::Stderr | LogOutput::Stdout => None,
     });
-    let audit = extended.audit_log_file.iter();
+    let audit = settings.audit_log_file.iter();
     for (flag, file) in logs.chain(audit.map(|file| ("--audit-log-file", file))) {
         found.extend(path(flag, file).or_else(|| stream_name(flag, file)));
     }
-    if !options.proxy.is_wanted {
-        let mut places = vec![options.data_dir.clone()];
+    if !settings.proxy.is_wanted {
+        let mut places = vec![settings.data_dir.clone()];
         // A swap from etcd keeps the data in the subdirectory `quorate` of etcd's directory.
-        for parent in extended
+        for parent in settings
             .etcd_data
             .default_dir
             .iter()
-            .chain([&options.data_dir])
+            .chain([&settings.data_dir])
         {
             places.extend(Some(parent.join("quorate")).filter(|it| it.is_dir()));
         }
         // Without the flag, the log stays wherever the link `wal` points.
         let linked = |place: &PathBuf| place.join("wal").canonicalize().ok();
-        let log = extended.wal_dir.clone();
+        let log = settings.wal_dir.clone();
         places.extend(log.or_else(|| places.iter().find_map(linked)));
         found.extend(places.iter().find_map(|it| purged_with_etcd(it)));
     }

@@ -1,12 +1,13 @@
 //! Parses and validates the configuration: etcd's flags and quorate's own.
 //!
 //! `table` lists every flag. Values come from the command line, the environment and a file, in that
-//! order of precedence. `flags` merges them and validates each one; `options` and `cluster`
+//! order of precedence. `flags` merges them and validates each one; `settings` and `cluster`
 //! validate combinations.
 
 mod access;
 mod cluster;
 mod command_line;
+mod compat;
 mod data_dir;
 mod discovery;
 mod document;
@@ -14,7 +15,6 @@ mod document;
 pub mod doubts;
 mod environment;
 mod exposure;
-mod extended;
 mod file;
 mod flags;
 pub(crate) mod gateway;
@@ -24,8 +24,8 @@ mod hints;
 mod jwt_key;
 mod logs;
 pub(crate) mod memory;
-mod options;
 mod proxy;
+mod settings;
 mod shared;
 mod sources;
 mod spelling;
@@ -44,8 +44,8 @@ pub(crate) use access::origin;
 pub use access::{Hosts, Origins};
 pub use cluster::{BootstrapMethod, Cluster, parse_members};
 pub(crate) use command_line::mask_secrets;
+pub use compat::{Extended, Options};
 pub(crate) use discovery::DiscoveryOptions;
-pub use extended::Extended;
 pub(crate) use hash_check::HashCheckOptions;
 pub use help::ETCD_VERSION;
 pub(crate) use help::EtcdVersion;
@@ -53,10 +53,10 @@ pub(crate) use help::EtcdVersion;
 pub use help::{ETCD_3_5_VERSION, Program};
 pub(crate) use jwt_key::JwtKey;
 pub(crate) use logs::{LogOptions, LogOutput, Rotation};
-pub(crate) use options::BODIES_BYTES_MAX;
-pub use options::{BODY_BYTES_MAX, LocalReads, LogFormat, Options};
 pub use proxy::ProxyOptions;
 pub use quorate_client::Trust;
+pub(crate) use settings::{BODIES_BYTES_MAX, Settings};
+pub use settings::{BODY_BYTES_MAX, LocalReads, LogFormat};
 pub(crate) use statefulset::StatefulSet;
 pub use tls::ClientTls;
 pub(crate) use trace::TraceOptions;
@@ -137,14 +137,14 @@ pub fn parse_as(
         Flags::default(),
         variables.into_iter().chain(from_command_line),
     );
-    let options = collect(&mut flags, given, &mut warnings)
-        .and_then(|()| Options::check(&flags, &mut warnings));
-    let mut options = options.map_err(|error| flags.origins().name(error))?;
-    doubts::check_paths(&options, &mut warnings);
-    (options.warnings, options.cluster.extended.doubts) = (warnings.all, warnings.doubts);
+    let settings = collect(&mut flags, given, &mut warnings)
+        .and_then(|()| Settings::check(&flags, &mut warnings));
+    let mut settings = settings.map_err(|error| flags.origins().name(error))?;
+    doubts::check_paths(&settings, &mut warnings);
+    (settings.warnings, settings.doubts) = (warnings.all, warnings.doubts);
     let is_pipe = flags.path("config-file").is_some_and(|it| !it.is_file());
-    options.cluster.extended.sources = (!is_pipe).then_some(sources);
-    Ok(Invocation::Serve(Box::new(options)))
+    settings.sources = (!is_pipe).then_some(sources);
+    Ok(Invocation::Serve(Box::new(settings.into())))
 }
 
 fn collect(

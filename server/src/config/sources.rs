@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fmt;
 
-use super::{Invocation, Options, UsageError, parse};
+use super::{Invocation, Settings, UsageError, parse};
 
 /// They may hold secrets, and say nothing that the parsed options do not. So they are neither
 /// printed nor compared.
@@ -15,9 +15,9 @@ pub(crate) struct Sources {
 
 impl Sources {
     /// Reads the configuration file and the JWT key again, and resolves listen URLs. Blocks.
-    pub(crate) fn parse(&self) -> Result<Box<Options>, UsageError> {
+    pub(crate) fn parse(&self) -> Result<Settings, UsageError> {
         match parse(self.arguments.clone(), self.environment.clone())? {
-            Invocation::Serve(options) => Ok(options),
+            Invocation::Serve(options) => Ok(Settings::from(&*options)),
             Invocation::Gateway(_) | Invocation::Print(_) => {
                 Err(UsageError::new("the arguments start no member"))
             }

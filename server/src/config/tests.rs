@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::store::Settings;
+use quorate_core::store;
 use quorate_runtime::PeerTls;
 
 use super::table::State;
@@ -28,9 +28,9 @@ fn parse_args(args: &[&str], environment: &[(&str, &str)]) -> Result<Invocation,
     )
 }
 
-fn options(args: &[&str], environment: &[(&str, &str)]) -> Options {
+fn options(args: &[&str], environment: &[(&str, &str)]) -> Settings {
     match parse_args(args, environment) {
-        Ok(Invocation::Serve(options)) => *options,
+        Ok(Invocation::Serve(options)) => Settings::from(&*options),
         other => panic!("{args:?}: {other:?}"),
     }
 }
@@ -64,12 +64,12 @@ fn the_default_is_a_single_member_on_localhost() {
 
 #[test]
 fn unset_history_flags_keep_the_cluster_wide_limits() {
-    let known = Settings {
+    let known = store::Settings {
         history_events: 7,
-        ..Settings::default()
+        ..store::Settings::default()
     };
-    assert_eq!(options(&[], &[]).settings(&known), known);
-    let given = options(&["--history-bytes=1MiB"], &[]).settings(&known);
+    assert_eq!(options(&[], &[]).history_limits(&known), known);
+    let given = options(&["--history-bytes=1MiB"], &[]).history_limits(&known);
     assert_eq!((given.history_events, given.history_bytes), (7, 1 << 20));
 }
 

@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use super::agreement::{EtcdCopy, Members};
 use super::passwords::UNSHARED;
 use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
-use crate::config::Options;
+use crate::config::Settings;
 
 const STAGING: &str = "quorate.converting";
 const DISCARDED: &str = "quorate.discarded";
@@ -48,14 +48,14 @@ struct Directory {
     path: PathBuf,
     locked: File,
     etcd_data: Option<Fingerprint>,
-    options: Options,
+    settings: Settings,
 }
 
 impl Converter {
     pub(super) fn lock(
         etcd_dir: &Path,
         etcd_data: Option<Fingerprint>,
-        options: &Options,
+        settings: &Settings,
     ) -> Result<Self, String> {
         let locked = File::open(etcd_dir).map_err(|error| error.to_string())?;
         let lock = locked.try_lock();
@@ -64,7 +64,7 @@ impl Converter {
             path: etcd_dir.to_owned(),
             locked,
             etcd_data,
-            options: options.clone(),
+            settings: settings.clone(),
         })))
     }
 
@@ -93,7 +93,7 @@ impl Converter {
         copy: &EtcdCopy,
     ) -> Result<impl Iterator<Item = Vec<u8>> + Send + use<>, String> {
         let clock = copy.assumed_clock;
-        let source = self.run(move |it| Ok(read(&it.path, &it.options, clock)?));
+        let source = self.run(move |it| Ok(read(&it.path, &it.settings, clock)?));
         let contents = source.await?.contents;
         // The receiver notices missing records by their hash.
         let records = contents.records.map_while(|record| {
@@ -130,7 +130,7 @@ impl Converter {
 
 impl Directory {
     fn convert(&self) -> Result<Converted, Box<dyn Error>> {
-        let source = read(&self.path, &self.options, None)?;
+        let source = read(&self.path, &self.settings, None)?;
         for warning in &source.contents.warnings {
             warn!("{warning}");
         }
@@ -142,8 +142,7 @@ impl Directory {
         });
         // The cluster would wait forever for an initial member without data. After a restore, no
         // member has started, but each has data.
-        let must_have_started =
-            !source.is_unused_restore && !self.options.extended().force_new_cluster;
+        let must_have_started = !source.is_unused_restore && !self.settings.force_new_cluster;
         if must_have_started && let Some(peer) = unstarted {
             return Err(format!(
                 "member {:x} at {} has never started, and the others are too few without it; \
@@ -236,7 +235,7 @@ impl Directory {
     }
 
     fn cluster(&self, converted: &Converted) -> Result<(String, PeerUrls), Box<dyn Error>> {
-        let (initial, flags) = (&converted.copy.members.initial, &self.options.cluster);
+        let (initial, flags) = (&converted.copy.members.initial, &self.settings.cluster);
         let members = initial
             .values()
             .map(|it| (it.name.clone(), it.urls.clone()));
@@ -246,7 +245,7 @@ impl Directory {
             members.insert(flags.name.clone(), flags.peer_urls.clone());
             return Ok((flags.name.clone(), members));
         };
-        if !self.options.extended().force_new_cluster {
+        if !self.settings.force_new_cluster {
             let source = "etcd's member list".to_owned();
             flags.founded_by(members.clone(), own.name.clone(), source)?;
         }
@@ -287,7 +286,7 @@ impl Directory {
     }
 
     fn check_quota(&self, copy: &EtcdCopy) -> Result<(), String> {
-        let (Some(quota), bytes) = (self.options.extended().quota_bytes, copy.live_bytes) else {
+        let (Some(quota), bytes) = (self.settings.quota_bytes, copy.live_bytes) else {
             return Ok(());
         };
         let finding = format!(
@@ -311,11 +310,11 @@ impl Directory {
 /// Reads etcd's whole log, since etcd may have acknowledged any entry in it.
 pub(super) fn read(
     etcd_dir: &Path,
-    options: &Options,
+    settings: &Settings,
     clock: Option<i64>,
 ) -> Result<DataDir, String> {
     let mut read_options = ReadOptions::default();
-    read_options.wal_dir = options.extended().etcd_data.wal_dir.clone();
+    read_options.wal_dir = settings.etcd_data.wal_dir.clone();
     read_options.include_uncommitted = true;
     read_options.pauses_ttls = true;
     read_options.clock = clock;

@@ -13,7 +13,7 @@ use tracing::{error, info, warn};
 
 use super::agreement::{self, EtcdCopy, InitialMember, Next, Report, Reports};
 use super::convert::{Converted, Converter};
-use crate::config::Options;
+use crate::config::Settings;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -54,16 +54,16 @@ struct Exchange<'a> {
 pub(super) async fn agree(
     converter: &Converter,
     own: Converted,
-    options: &Options,
+    settings: &Settings,
 ) -> Result<Outcome, String> {
     // The only initial member of a cluster needs no reports.
     if agreement::decide(own.member_id, &own.copy, &Reports::new()) == Next::Bootstrap {
         warn_of_left_out(&own.copy);
         return Ok(Outcome::Agreed);
     }
-    let cluster = &options.cluster;
+    let cluster = &settings.cluster;
     let addresses = Vec::from_iter(cluster.listen.iter().flat_map(|it| it.addresses.clone()));
-    let (tls, tls_options) = (cluster.tls.clone(), options.extended().peer_tls.clone());
+    let (tls, tls_options) = (cluster.tls.clone(), settings.peer_tls.clone());
     let status = encode(&own, None);
     let rendezvous = Rendezvous::bind(&cluster.name, &addresses, tls, tls_options, status);
     let mut exchange = Exchange {

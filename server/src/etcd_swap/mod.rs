@@ -23,7 +23,7 @@ use quorate_backup::etcd::CONVERTED;
 use quorate_runtime::DirectoryState;
 use tracing::{info, warn};
 
-use crate::config::{Options, UsageError};
+use crate::config::{Settings, UsageError};
 use convert::Converter;
 use exchange::Outcome;
 pub(crate) use passwords::share_passwords;
@@ -41,10 +41,10 @@ pub(crate) struct Swap {
 /// receipt to write after startup. Changes nothing. `state` is that of `--data-dir`. Fails if
 /// starting would ignore etcd's data, or convert it a second time.
 pub(crate) fn inspect(
-    options: &Options,
+    settings: &Settings,
     state: &DirectoryState,
 ) -> Result<(Option<Swap>, PendingReceipt), UsageError> {
-    let (task, receipt) = startup::inspect(options, state)?;
+    let (task, receipt) = startup::inspect(settings, state)?;
     let swap = task.map(|(etcd_dir, task)| Swap {
         etcd_dir,
         task,
@@ -60,14 +60,14 @@ impl Swap {
 
     /// Converts etcd's data and agrees with the other members on whose data to use, unless that is
     /// done. Returns `false` if the member must join a running cluster as a new member instead.
-    pub(crate) async fn prepare(self, options: &Options) -> Result<bool, UsageError> {
+    pub(crate) async fn prepare(self, settings: &Settings) -> Result<bool, UsageError> {
         let name = self.etcd_dir.display().to_string();
         let failed = |error| {
             UsageError::new(format!(
                 "cannot convert {name}: {error}. etcd's files were not changed"
             ))
         };
-        let converter = || Converter::lock(&self.etcd_dir, self.etcd_data.clone(), options);
+        let converter = || Converter::lock(&self.etcd_dir, self.etcd_data.clone(), settings);
         let outcome = match self.task {
             Task::Open => Outcome::Agreed,
             Task::Join => Outcome::Join,
@@ -80,10 +80,10 @@ impl Swap {
                         converter.convert().await.map_err(failed)?
                     }
                 };
-                if options.extended().force_new_cluster {
+                if settings.force_new_cluster {
                     Outcome::Agreed
                 } else {
-                    let agreed = exchange::agree(&converter, converted, options).await;
+                    let agreed = exchange::agree(&converter, converted, settings).await;
                     agreed.map_err(failed)?
                 }
             }
@@ -95,7 +95,7 @@ impl Swap {
                  new member instead of converting it"
             );
             // Joining relies on the flags that list the initial members, so validate them.
-            options.cluster.check_founders()?;
+            settings.cluster.check_founders()?;
         }
         Ok(outcome == Outcome::Agreed)
     }

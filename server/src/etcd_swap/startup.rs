@@ -18,7 +18,7 @@ use tracing::warn;
 
 use super::convert::{self, TRANSACTION};
 use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
-use crate::config::{Options, UsageError};
+use crate::config::{Settings, UsageError};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Task {
@@ -68,34 +68,34 @@ pub(crate) struct PendingReceipt {
 }
 
 pub(super) fn inspect(
-    options: &Options,
+    settings: &Settings,
     state: &DirectoryState,
 ) -> Result<(Option<(PathBuf, Task)>, PendingReceipt), UsageError> {
-    let settings = &options.extended().etcd_data;
-    if options.proxy.is_wanted {
+    let flags = &settings.etcd_data;
+    if settings.proxy.is_wanted {
         return Ok((None, PendingReceipt::default()));
     }
     if state.is_formatted {
-        return Ok((None, inspect_own(options)?));
+        return Ok((None, inspect_own(settings)?));
     }
-    for etcd_dir in [&options.data_dir].into_iter().chain(&settings.default_dir) {
-        if let Some((task, receipt)) = inspect_etcd(etcd_dir, options)? {
+    for etcd_dir in [&settings.data_dir].into_iter().chain(&flags.default_dir) {
+        if let Some((task, receipt)) = inspect_etcd(etcd_dir, settings)? {
             return Ok((Some((etcd_dir.clone(), task)), receipt));
         }
     }
     let receipt = PendingReceipt {
-        directory: Some(options.data_dir.clone()),
+        directory: Some(settings.data_dir.clone()),
         etcd_data: None,
     };
     Ok((None, receipt))
 }
 
-fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
-    let (data_dir, settings) = (&options.data_dir, &options.extended().etcd_data);
+fn inspect_own(settings: &Settings) -> Result<PendingReceipt, UsageError> {
+    let (data_dir, flags) = (&settings.data_dir, &settings.etcd_data);
     // Besides `data_dir`, look at etcd's default directory. An unrelated etcd may be running there,
     // so its data counts only if it is a restored snapshot that has never been started.
-    let mut restored = (settings.default_dir.iter())
-        .filter(|it| etcd::is_unused_restore(it, settings.wal_dir.as_deref()));
+    let mut restored = (flags.default_dir.iter())
+        .filter(|it| etcd::is_unused_restore(it, flags.wal_dir.as_deref()));
     let has_member = |directory: &Path| exists(&directory.join("member"));
     let etcd_dir = if has_member(data_dir)? {
         data_dir
@@ -139,9 +139,9 @@ fn inspect_own(options: &Options) -> Result<PendingReceipt, UsageError> {
 /// Checks a directory that is or was etcd's. Returns `None` if there is no task for it.
 fn inspect_etcd(
     etcd_dir: &Path,
-    options: &Options,
+    settings: &Settings,
 ) -> Result<Option<(Task, PendingReceipt)>, UsageError> {
-    let settings = &options.extended().etcd_data;
+    let flags = &settings.etcd_data;
     let converted = etcd_dir.join(CONVERTED);
     // The slash excludes a file of that name.
     let has_member = exists(&etcd_dir.join("member/"))?;
@@ -163,15 +163,15 @@ fn inspect_etcd(
         (None, _) => EtcdData::Absent,
         (Some(found), Some(receipt)) if receipt.covers(found) => EtcdData::Same,
         (Some(_), Some(_)) => EtcdData::Changed,
-        (Some(found), None) => compare_without_receipt(etcd_dir, &state, found, options)?,
+        (Some(found), None) => compare_without_receipt(etcd_dir, &state, found, settings)?,
     };
     // Restoring a snapshot that quorate wrote needs no `--import-etcd-data`.
-    let may_convert = settings.converts
+    let may_convert = flags.converts
         || subdirectory != Subdirectory::Initialized
-            && options.cluster.statefulset.is_none()
+            && settings.cluster.statefulset.is_none()
             && etcd::is_own_snapshot(etcd_dir)
-            && etcd::is_unused_restore(etcd_dir, settings.wal_dir.as_deref());
-    let may_join = !options.cluster.may_format;
+            && etcd::is_unused_restore(etcd_dir, flags.wal_dir.as_deref());
+    let may_join = !settings.cluster.may_format;
     let name = etcd_dir.display();
     match decide(subdirectory, etcd_data, may_convert, may_join) {
         Ok(task) => {
@@ -220,7 +220,7 @@ fn compare_without_receipt(
     etcd_dir: &Path,
     state: &DirectoryState,
     found: &Fingerprint,
-    options: &Options,
+    settings: &Settings,
 ) -> Result<EtcdData, UsageError> {
     let converted = etcd_dir.join(CONVERTED);
     let path = converted.join(TRANSACTION);
@@ -234,7 +234,7 @@ fn compare_without_receipt(
     }
     // All restored snapshots can have the same transaction number. So the data must also be no
     // newer than the conversion, or not be a fresh restore.
-    let wal_dir = options.extended().etcd_data.wal_dir.as_deref();
+    let wal_dir = settings.etcd_data.wal_dir.as_deref();
     if modified(&path).is_some_and(|at| found.modified() <= at)
         || found.is_readable() && !etcd::is_unused_restore(etcd_dir, wal_dir)
     {
@@ -243,7 +243,7 @@ fn compare_without_receipt(
     // The bootstrap token contains the revision that was converted. If etcd's data has that
     // revision, its files were only copied or restored again.
     let has_converted_revision = state.bootstrap_token.as_ref().is_some_and(|token| {
-        let source = convert::read(etcd_dir, options, None);
+        let source = convert::read(etcd_dir, settings, None);
         source.is_ok_and(|source| token.contains(&format!("\0etcd:{}:", source.revision)))
     });
     if is_newer(found, &converted) && !has_converted_revision {

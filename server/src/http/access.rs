@@ -34,23 +34,20 @@ pub(crate) enum Route {
     Other,
 }
 
+static LOG_THROTTLE: LogThrottle = LogThrottle::new(1, Duration::from_secs(10));
+
 /// Applies `--cors` and `--host-whitelist` to requests.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct AccessPolicy {
     origins: Origins,
     hosts: Hosts,
-    log_throttle: LogThrottle,
 }
 
 impl AccessPolicy {
     /// Creates a policy from the values of the two flags.
     #[must_use]
     pub const fn new(origins: Origins, hosts: Hosts) -> Self {
-        Self {
-            origins,
-            hosts,
-            log_throttle: LogThrottle::new(1, Duration::from_secs(10)),
-        }
+        Self { origins, hosts }
     }
 
     /// Refuses a request whose host is not in `--host-whitelist`. This prevents DNS rebinding, in
@@ -69,7 +66,7 @@ impl AccessPolicy {
         if names.contains(&host) {
             return None;
         }
-        if let Some(left_out) = self.log_throttle.admit(Instant::now()) {
+        if let Some(left_out) = LOG_THROTTLE.admit(Instant::now()) {
             warn!(
                 host,
                 left_out, "refused a request whose host is not in --host-whitelist"
@@ -101,7 +98,7 @@ impl AccessPolicy {
         } else {
             return None;
         };
-        if let Some(left_out) = self.log_throttle.admit(Instant::now()) {
+        if let Some(left_out) = LOG_THROTTLE.admit(Instant::now()) {
             let page = page.as_deref().unwrap_or("hidden");
             let origin = format!("{page:.NAME_BYTES_MAX$}");
             warn!(origin, left_out, reason, "refused a cross-site request");

@@ -69,7 +69,7 @@ pub enum BodyError {
 }
 
 /// Reads request bodies. All connections share one reader, which limits their total memory.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct BodyReader {
     body_bytes_max: usize,
     /// Sends large response bodies, under its own limits on memory and time.

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::Proxy;
 use crate::bootstrap;
-use crate::config::{BootstrapMethod, Cluster, Options};
+use crate::config::{BootstrapMethod, Cluster, Settings};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -63,8 +63,8 @@ pub(super) struct Finder {
 }
 
 impl Finder {
-    pub(super) fn new(options: &Options) -> Self {
-        let saved_path = saved_members_path(&options.data_dir);
+    pub(super) fn new(settings: &Settings) -> Self {
+        let saved_path = saved_members_path(&settings.data_dir);
         let known = match fs::read(&saved_path) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
                 let path = saved_path.display();
@@ -75,13 +75,13 @@ impl Finder {
             Err(_) => MemberUrls::default(),
         };
         Self {
-            cluster: options.cluster.clone(),
-            prefers_configured: match options.cluster.way {
+            cluster: settings.cluster.clone(),
+            prefers_configured: match settings.cluster.way {
                 BootstrapMethod::Dns { .. } => true,
-                BootstrapMethod::Listed => options.proxy.names_members,
+                BootstrapMethod::Listed => settings.proxy.names_members,
                 BootstrapMethod::Discovery { .. } => false,
             },
-            interval: options.proxy.refresh_interval,
+            interval: settings.proxy.refresh_interval,
             known,
             version: None,
             saved_path,

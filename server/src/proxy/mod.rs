@@ -30,7 +30,7 @@ use tracing::{info, warn};
 
 use crate::admission::Budget;
 use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX};
-use crate::config::{Options, Trust};
+use crate::config::{Options, Settings, Trust};
 use crate::http::access::{AccessPolicy, Route};
 use crate::http::body::Body;
 use crate::http::body_reader::{BodyReader, ByteBody};
@@ -105,8 +105,15 @@ impl Proxy {
         options: &Options,
         listening: Vec<SocketAddr>,
     ) -> Result<(Arc<Self>, JoinSet<()>), ProxyError> {
-        let proxy = Arc::new(Self::new(options, listening).map_err(ProxyError)?);
-        let mut finder = Finder::new(options);
+        Self::with_settings(&options.into(), listening).await
+    }
+
+    pub(crate) async fn with_settings(
+        settings: &Settings,
+        listening: Vec<SocketAddr>,
+    ) -> Result<(Arc<Self>, JoinSet<()>), ProxyError> {
+        let proxy = Arc::new(Self::new(settings, listening).map_err(ProxyError)?);
+        let mut finder = Finder::new(settings);
         let refreshed = timeout(STARTUP_TIMEOUT, finder.refresh(&proxy)).await;
         let found = refreshed.unwrap_or(Refresh::Failed);
         let mut tasks = JoinSet::new();
@@ -117,12 +124,12 @@ impl Proxy {
         Ok((proxy, tasks))
     }
 
-    fn new(options: &Options, listening: Vec<SocketAddr>) -> Result<Self, String> {
-        let flags = &options.proxy;
+    fn new(settings: &Settings, listening: Vec<SocketAddr>) -> Result<Self, String> {
+        let flags = &settings.proxy;
         let connector = |trust: &Trust| {
             Reloader::load(Connector {
                 trust: trust.clone(),
-                tls_versions: options.extended().tls_versions.clone(),
+                tls_versions: settings.tls_versions.clone(),
                 dial_timeout: flags.dial_timeout,
                 write_timeout: flags.write_timeout,
             })
@@ -131,11 +138,11 @@ impl Proxy {
         let via = HeaderValue::try_from(format!("1.1 quorate-{id:016x}")).expect("digits");
         Ok(Self {
             is_read_only: flags.is_read_only,
-            enable_v2: options.extended().enable_v2,
-            enable_gateway: options.extended().v3.enable_gateway,
-            enable_ui: options.extended().enable_ui,
+            enable_v2: settings.enable_v2,
+            enable_gateway: settings.v3.enable_gateway,
+            enable_ui: settings.enable_ui,
             read_timeout: flags.read_timeout,
-            gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
+            gatekeeper: AccessPolicy::new(settings.cors.clone(), settings.host_whitelist.clone()),
             body_reader: BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX),
             failover: Arc::new(Failover::with_connector(
                 connector(&flags.for_clients)?,
@@ -144,13 +151,13 @@ impl Proxy {
                 Some(via.clone()),
             )),
             in_flight: Arc::new(Semaphore::new(
-                options.connections_max.min(Semaphore::MAX_PERMITS),
+                settings.connections_max.min(Semaphore::MAX_PERMITS),
             )),
             for_peers: connector(&flags.for_peers)?,
-            own: OwnAddresses::new(listening, options.advertise_client_urls.clone()),
+            own: OwnAddresses::new(listening, settings.advertise_client_urls.clone()),
             via,
             watches: Watches::default(),
-            counts: Counts::new(options.data_dir.clone()),
+            counts: Counts::new(settings.data_dir.clone()),
             scraper: Scraper::default(),
             throttle: LogThrottle::default(),
         })

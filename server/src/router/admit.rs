@@ -9,7 +9,7 @@ use crate::admission::{ChargeKind, Record, Refused};
 use crate::auth::owner;
 use crate::http::access::AccessPolicy;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::v2::error::{Code, Error};
 use crate::v2::{event_stream, keys, watch};
 
@@ -17,13 +17,14 @@ use crate::v2::{event_stream, keys, watch};
 const UPSTREAM_BYTES: usize = 16 << 10;
 
 /// Returns `None` if the request may proceed, or else the refusal to send.
-pub(super) async fn for_member(app: &App, head: &Parts) -> Option<Reply> {
+pub(super) async fn for_member(member: &Member, head: &Parts) -> Option<Reply> {
     // A probe needs no login, so it does not end the connection's guest status.
-    let owner = || owner::of_request(&app.node, &app.passwords, head).filter(|_| !is_probe(head));
+    let owner =
+        || owner::of_request(&member.node, &member.passwords, head).filter(|_| !is_probe(head));
     let record = Record::of(head)?;
     record.connection().trust(owner);
     let admitted = record.admit(kind(head)).await;
-    admitted.is_err().then(|| refusal(&app.gatekeeper, head))
+    admitted.is_err().then(|| refusal(&member.gatekeeper, head))
 }
 
 /// Like [`for_member`]. A proxy leaves authentication to the members.

@@ -11,7 +11,7 @@ use crate::auth::authorize::{claimed_by_any_credential, has_valid_credentials};
 use crate::auth::caller::certificate_name;
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::telemetry::security::{Details, Event, Kind, Outcome, SecurityLog, Stalled, shorten};
 use crate::v2::error::{Code, Error};
 use crate::v2::{keys, path};
@@ -19,7 +19,7 @@ use crate::v2::{keys, path};
 /// A request in progress. Dropping it reports the request, also if its client has left.
 pub(super) struct Reporter<'a> {
     log: &'a SecurityLog,
-    app: &'a App,
+    member: &'a Member,
     head: &'a Parts,
     client: Option<SocketAddr>,
     kind: Kind,
@@ -33,7 +33,7 @@ pub(super) struct Reporter<'a> {
 impl<'a> Reporter<'a> {
     pub(super) fn new(
         log: &'a SecurityLog,
-        app: &'a App,
+        member: &'a Member,
         head: &'a Parts,
         client: Option<SocketAddr>,
     ) -> Self {
@@ -48,11 +48,11 @@ impl<'a> Reporter<'a> {
             .inspect(|it| it.facts(|facts| (facts.method, facts.counts.calls) = (method, 1)));
         Self {
             log,
-            app,
+            member,
             head,
             client,
             kind: kind(head),
-            checks_credentials: app.node.auth().is_enabled(),
+            checks_credentials: member.node.auth().is_enabled(),
             is_admitted: false,
             status: None,
             effect: None,
@@ -71,7 +71,7 @@ impl<'a> Reporter<'a> {
         } else {
             Failure::busy(Stalled.to_string()).reply()
         };
-        self.app.gatekeeper.allow(self.head, reply.headers_mut());
+        self.member.gatekeeper.allow(self.head, reply.headers_mut());
         Some(reply::signed(reply))
     }
 
@@ -107,7 +107,7 @@ impl<'a> Reporter<'a> {
 impl Drop for Reporter<'_> {
     fn drop(&mut self) {
         // By now its password has been checked, or its client has left.
-        self.app.identify(self.head);
+        self.member.identify(self.head);
         let outcome = match self.status {
             _ if !self.is_admitted => Outcome::Failed,
             Some(status) if status.is_success() => Outcome::Ok,
@@ -132,7 +132,11 @@ impl Drop for Reporter<'_> {
                 Outcome::Failed | Outcome::Unknown => {
                     !self.checks_credentials
                         || self.kind != Kind::Read
-                            && has_valid_credentials(&self.app.node, &self.app.passwords, self.head)
+                            && has_valid_credentials(
+                                &self.member.node,
+                                &self.member.passwords,
+                                self.head,
+                            )
                 }
             },
         };

@@ -37,7 +37,7 @@ impl Router {
             return Some(&starting.access);
         }
         match timeout(STARTUP_TIMEOUT, self.backend.wait()).await.ok()? {
-            Opened::Member { app, .. } => Some(&app.gatekeeper),
+            Opened::Member { member, .. } => Some(&member.gatekeeper),
             Opened::Proxy(proxy) => Some(&proxy.gatekeeper),
         }
     }

@@ -21,11 +21,12 @@ use tokio::time::{timeout, timeout_at};
 
 use crate::admin::{health, metrics, queries, rehearsal, top, traffic};
 use crate::admission::Budget;
-use crate::config::Options;
+use crate::config::Settings;
 use crate::http::body_reader::{ByteBody, pass_over};
 use crate::http::cross_site::{PAGE_HEADERS, is_cross_site};
 use crate::http::reply::{self, Failure, Reply};
 use crate::http::{Connection, Handler, Incoming, RequestBody};
+use crate::member::Member;
 use crate::proxy::Proxy;
 use crate::state::App;
 use crate::statefulset::{Pod, REPORT_PATH};
@@ -80,7 +81,7 @@ pub enum Backend {
 #[derive(Debug)]
 enum Opened {
     Member {
-        app: Arc<App>,
+        member: Arc<Member>,
         enabled: Enabled,
         v3: Option<Arc<v3::Api>>,
     },
@@ -116,21 +117,21 @@ impl Router {
 
     /// Like [`Router::new`], but also serves `/version` and `/metrics` before it is opened.
     /// Fails if the audit log cannot be opened.
-    pub(crate) fn starting(options: &Options, pod: Option<Arc<Pod>>) -> io::Result<Self> {
-        let audit_file = options.extended().audit_log_file.as_deref();
-        let limit = options.extended().client_memory_bytes;
+    pub(crate) fn starting(settings: &Settings, pod: Option<Arc<Pod>>) -> io::Result<Self> {
+        let audit_file = settings.audit_log_file.as_deref();
+        let limit = settings.client_memory_bytes;
         let for_metrics = METRICS_BYTES_MAX.min(limit / 8);
-        let set_aside = if options.listen_metrics.is_empty() {
+        let set_aside = if settings.listen_metrics.is_empty() {
             0
         } else {
             for_metrics
         };
-        let budget = Budget::new(limit - set_aside, options.connections_max);
+        let budget = Budget::new(limit - set_aside, settings.connections_max);
         Ok(Self {
-            starting: Some(Arc::new(Starting::new(options))),
+            starting: Some(Arc::new(Starting::new(settings))),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
             pod,
-            tracer: options.extended().trace.as_ref().and_then(Tracer::start),
+            tracer: settings.trace.as_ref().and_then(Tracer::start),
             metrics_budget: budget.for_probes(for_metrics, METRICS_CONNECTIONS_MAX),
             budget,
             ..Self::new()
@@ -184,7 +185,7 @@ impl Router {
     pub fn open(&self, backend: Backend) {
         self.set(match backend {
             Backend::Member(app) => Opened::Member {
-                app: app.into(),
+                member: Arc::new(Member::from(&*app)),
                 enabled: Enabled::ALL,
                 v3: None,
             },
@@ -196,42 +197,50 @@ impl Router {
         });
     }
 
-    pub(crate) fn open_member(&self, app: App, options: &Options) {
-        let app = Arc::new(app);
-        let extended = options.extended();
+    pub(crate) fn open_member(&self, member: Member, settings: &Settings) {
+        let member = Arc::new(member);
         let enabled = Enabled {
-            v2: extended.enable_v2,
-            ui: extended.enable_ui,
-            version: extended.v3.etcd_version,
+            v2: settings.enable_v2,
+            ui: settings.enable_ui,
+            version: settings.v3.etcd_version,
         };
-        version::register_metrics(&app, enabled.version);
+        version::register_metrics(&member, enabled.version);
         let log = Arc::clone(&self.security_log);
-        app.node.metrics().register(|registry| {
+        member.node.metrics().register(|registry| {
             log.register_metrics(registry);
             if let Some(tracer) = &self.tracer {
                 tracer.register_metrics(registry);
             }
-            (self.budget).register_metrics(registry, extended.client_memory_bytes);
+            (self.budget).register_metrics(registry, settings.client_memory_bytes);
         });
-        self.budget.enable_backstop(Some(app.node.clone()));
-        self.budget.count_in(Arc::clone(&app.process.activity));
-        tokio::spawn(top::sample(Arc::clone(&app), self.budget()));
-        tokio::spawn(metrics::sample(Arc::clone(&app)));
+        self.budget.enable_backstop(Some(member.node.clone()));
+        self.budget
+            .count_in(Arc::clone(&member.monitoring.activity));
+        tokio::spawn(top::sample(Arc::clone(&member), self.budget()));
+        tokio::spawn(metrics::sample(Arc::clone(&member)));
         tokio::spawn(rehearsal::run(
-            Arc::clone(&app),
+            Arc::clone(&member),
             self.budget(),
-            options.clone(),
+            settings.clone(),
         ));
-        let v3 = Some(v3::start(Arc::clone(&app), options, log));
-        self.set(Opened::Member { app, enabled, v3 });
+        let v3 = Some(v3::start(Arc::clone(&member), settings, log));
+        self.set(Opened::Member {
+            member,
+            enabled,
+            v3,
+        });
     }
 
     fn set(&self, backend: Opened) {
-        if let (Opened::Member { app, enabled, .. }, Ok(runtime)) =
-            (&backend, Handle::try_current())
+        if let (
+            Opened::Member {
+                member, enabled, ..
+            },
+            Ok(runtime),
+        ) = (&backend, Handle::try_current())
         {
-            let (queries, app) = (app.node.member_queries(), Arc::clone(app));
-            runtime.spawn(queries::serve(queries, app, self.budget(), enabled.v2));
+            let (queries, member) = (member.node.member_queries(), Arc::clone(member));
+            runtime.spawn(queries::serve(queries, member, self.budget(), enabled.v2));
         }
         let opened = self.backend.set(backend);
         assert!(opened.is_ok(), "the router is opened only once");
@@ -317,27 +326,37 @@ impl Router {
             },
         };
         match (backend, &self.audience) {
-            (Opened::Member { app, .. }, Audience::Scrapers) => match head.uri.path() {
-                "/metrics" => Box::pin(metrics::serve_charged(app, &head, &self.scraper)).await,
-                _ => Box::pin(app.probe(&head)).await,
+            (Opened::Member { member, .. }, Audience::Scrapers) => match head.uri.path() {
+                "/metrics" => Box::pin(metrics::serve_charged(member, &head, &self.scraper)).await,
+                _ => Box::pin(member.probe(&head)).await,
             },
-            (Opened::Member { app, enabled, .. }, Audience::Peers(_)) => {
-                let versions = || version::Versions::of(&app.node, enabled.version);
+            (
+                Opened::Member {
+                    member, enabled, ..
+                },
+                Audience::Peers(_),
+            ) => {
+                let versions = || version::Versions::of(&member.node, enabled.version);
                 reply::signed(match head.uri.path() {
                     "/version" => versions().serve(&head.method),
-                    traffic::PEER_PATH => traffic::for_peers(app),
-                    _ => Box::pin(members::for_peers(app, &head)).await,
+                    traffic::PEER_PATH => traffic::for_peers(member),
+                    _ => Box::pin(members::serve_peer(member, &head)).await,
                 })
             }
-            (Opened::Member { app, enabled, .. }, Audience::Clients) => {
+            (
+                Opened::Member {
+                    member, enabled, ..
+                },
+                Audience::Clients,
+            ) => {
                 let client = connection.and_then(|it| it.record().client());
-                let mut reporter = Reporter::new(&self.security_log, app, &head, client);
-                if let Some(refusal) = admit::for_member(app, &head).await {
+                let mut reporter = Reporter::new(&self.security_log, member, &head, client);
+                if let Some(refusal) = admit::for_member(member, &head).await {
                     return refusal;
                 }
                 let reply = match reporter.admit().await {
                     Some(refusal) => refusal,
-                    None => app.respond_with(&head, body, *enabled).await,
+                    None => member.respond_with(&head, body, *enabled).await,
                 };
                 reporter.finish(&reply);
                 reply
@@ -475,10 +494,10 @@ impl Handler for Router {
 
     /// An impaired member delays new connections, so that gRPC clients pick another member.
     fn handshake_delay(&self) -> Option<Duration> {
-        let Some(Opened::Member { app, .. }) = self.backend.get() else {
+        let Some(Opened::Member { member, .. }) = self.backend.get() else {
             return None;
         };
-        let is_impaired = self.audience == Audience::Clients && app.node.impairment().is_some();
+        let is_impaired = self.audience == Audience::Clients && member.node.impairment().is_some();
         is_impaired.then_some(v3::failover::HANDSHAKE_DELAY)
     }
 }

@@ -1,8 +1,7 @@
 //! The route table of a member: maps each request path to its handler.
 
-use bytes::Bytes;
 use http::request::Parts;
-use http::{Method, Request, StatusCode, Version, header};
+use http::{Method, StatusCode, Version, header};
 use http_body::Body as _;
 
 use crate::admin::{
@@ -15,7 +14,7 @@ use crate::console;
 use crate::http::body::Body;
 use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::telemetry::timing::RequestTimer;
 use crate::v2::{auth, keys, members, path, stats, token};
 use crate::version::Versions;
@@ -36,14 +35,10 @@ impl Enabled {
     };
 }
 
-impl App {
-    /// Handles a request of any HTTP version.
-    pub async fn respond<B>(&self, request: Request<B>) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
-        let (head, body) = request.into_parts();
-        self.respond_with(&head, body, Enabled::ALL).await
+impl Member {
+    /// Handles a request with all routes enabled.
+    pub(crate) async fn respond(&self, head: &Parts, body: impl ByteBody) -> Reply {
+        self.respond_with(head, body, Enabled::ALL).await
     }
 
     pub(super) async fn respond_with(
@@ -80,7 +75,7 @@ impl App {
                 _ if health::is_probe(head.uri.path()) => {}
                 Some(record) => {
                     if status.is_server_error() {
-                        self.process.activity.add_failure();
+                        self.monitoring.activity.add_failure();
                     }
                     (self.slow).observe(&self.node, record, head, status, &times, length)
                 }
@@ -113,7 +108,7 @@ impl App {
             return reply::not_found();
         }
         if let Some(key) = below(&path, b"/v2/keys") {
-            return keys::serve(self, head, key, body, timer).await;
+            return keys::serve_key(self, head, key, body, timer).await;
         }
         // Box the other routes. This function's future would otherwise be as large as that of the
         // largest handler, and every key request would pay for it.
@@ -137,10 +132,10 @@ impl App {
             {
                 return Failure::from(denied).reply();
             }
-            return members::serve(self, head, rest, body).await;
+            return members::handle(self, head, rest, body).await;
         }
         if let Some(rest) = below(path, b"/v2/auth") {
-            return auth::serve(self, head, rest, body).await;
+            return auth::handle(self, head, rest, body).await;
         }
         if enabled.ui
             && let Some(rest) = below(path, b"/ui")
@@ -151,11 +146,11 @@ impl App {
             return self.probe(head).await;
         }
         let served = match path {
-            b"/v2/machines" => Ok(members::machines(self, &head.method).await),
-            b"/v2/stats/self" => Ok(stats::member(self, &head.method).await),
-            b"/v2/stats/store" => Ok(stats::store(self, &head.method).await),
-            b"/v2/stats/leader" => Ok(stats::leader(self, &head.method).await),
-            b"/new" => Ok(token::serve(self, head, timer).await),
+            b"/v2/machines" => Ok(members::serve_machines(self, &head.method).await),
+            b"/v2/stats/self" => Ok(stats::serve_self(self, &head.method).await),
+            b"/v2/stats/store" => Ok(stats::serve_store(self, &head.method).await),
+            b"/v2/stats/leader" => Ok(stats::serve_leader(self, &head.method).await),
+            b"/new" => Ok(token::handle(self, head, timer).await),
             b"/version" => Ok(Versions::of(&self.node, enabled.version).serve(&head.method)),
             b"/health" => Ok(self.probe(head).await),
             b"/metrics" => Ok(metrics::serve_charged(self, head, &self.process.scraper).await),
@@ -173,8 +168,8 @@ impl App {
             b"/admin/log" => Box::pin(backup_log::log(self, head)).await,
             b"/admin/index" => backup::advance_index(self, head, body).await,
             b"/admin/purge" => purge::serve(self, head, body).await,
-            b"/debug/vars" => Ok(debug::variables(self, &head.method).await),
-            b"/config/local/log" => Ok(debug::log_level(self, head, body).await),
+            b"/debug/vars" => Ok(debug::serve_variables(self, &head.method).await),
+            b"/config/local/log" => Ok(debug::serve_log_level(self, head, body).await),
             _ => Ok(reply::not_found()),
         };
         served.unwrap_or_else(|it| it.explain_busy(keys::stepped_aside(self)).reply())
@@ -183,9 +178,9 @@ impl App {
     pub(crate) async fn probe(&self, head: &Parts) -> Reply {
         let path = head.uri.path().as_bytes();
         if let Some(which) = below(path, b"/livez") {
-            health::live(self, head, which).await
+            health::serve_livez(self, head, which).await
         } else if let Some(which) = below(path, b"/readyz") {
-            health::ready(self, head, which).await
+            health::serve_readyz(self, head, which).await
         } else {
             let query = head.uri.query().unwrap_or_default();
             health::health_with_query(self, &head.method, query).await

@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 use quorate_runtime::{Node, encode_metrics};
 use tokio::time::Instant;
 
-use crate::config::Options;
+use crate::config::Settings;
 use crate::http::access::AccessPolicy;
 use crate::http::body::Body;
 use crate::http::reply::Reply;
@@ -33,17 +33,16 @@ pub(super) struct Starting {
 }
 
 impl Starting {
-    pub(super) fn new(options: &Options) -> Self {
+    pub(super) fn new(settings: &Settings) -> Self {
         let mut registry = Registry::default();
         telemetry::register_build_info(&mut registry);
         let help = "Whether a leader is known: 1 or 0";
         registry.register("etcd_server_has_leader", help, ConstGauge::new(0_i64));
-        let process = ProcessMetrics::registered(&mut registry, options.data_dir.clone());
-        let extended = options.extended();
+        let process = ProcessMetrics::registered(&mut registry, settings.data_dir.clone());
         Self {
             responds_from: Instant::now() + ORDINARY_START,
-            access: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
-            versions: Versions::in_format(extended.cluster_format, extended.v3.etcd_version),
+            access: AccessPolicy::new(settings.cors.clone(), settings.host_whitelist.clone()),
+            versions: Versions::in_format(settings.cluster_format, settings.v3.etcd_version),
             node: OnceLock::new(),
             registry: Arc::new(registry),
             process: Arc::new(process),

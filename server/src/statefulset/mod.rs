@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::config::{Cluster, Options, StatefulSet};
+use crate::config::{Cluster, Settings, StatefulSet};
 use crate::http::reply::{self, Reply};
 use crate::net::json_client::JsonClient;
 use crate::sync::{lock, stopping};
@@ -69,10 +69,10 @@ pub(crate) struct Pod {
 
 impl Pod {
     pub(crate) fn new(
-        options: &Options,
+        settings: &Settings,
         member: quorate_runtime::Options,
     ) -> io::Result<Option<Arc<Self>>> {
-        let Some(set) = options.cluster.statefulset.clone() else {
+        let Some(set) = settings.cluster.statefulset.clone() else {
             return Ok(None);
         };
         let kubernetes = Kubernetes::from_environment().map_err(|error| {
@@ -83,7 +83,7 @@ impl Pod {
         Ok(Some(Arc::new(Self {
             set,
             kubernetes,
-            peers: JsonClient::new(options.peer_trust()),
+            peers: JsonClient::new(settings.peer_trust()),
             volume: Volume::new(member),
             state: Mutex::default(),
             node: OnceLock::new(),

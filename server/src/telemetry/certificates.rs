@@ -10,27 +10,27 @@ use quorate_runtime::Node;
 use quorate_runtime::tls::PemFile;
 use x509_parser::parse_x509_certificate;
 
-use crate::config::{ClientTls, Options};
+use crate::config::{ClientTls, Settings};
 
 /// For each certificate file: its flag, its path, and the path of its key unless it is a CA bundle.
 /// The files are read at each scrape, because they can be replaced.
 #[derive(Debug)]
 struct CertificateFiles(Vec<(&'static str, PathBuf, Option<PathBuf>)>);
 
-pub(crate) fn register(node: &Node, options: &Options) {
+pub(crate) fn register(node: &Node, settings: &Settings) {
     let mut files = Vec::new();
     let pair =
         |flag, pair: Option<(PathBuf, PathBuf)>| pair.map(|(cert, key)| (flag, cert, Some(key)));
     let bundle = |flag, path: Option<PathBuf>| path.map(|path| (flag, path, None));
-    if let Some(tls) = options.client_tls.clone() {
+    if let Some(tls) = settings.client_tls.clone() {
         files.extend(pair("cert-file", tls.pair));
         files.extend(bundle("trusted-ca-file", tls.trusted_ca));
     }
-    if let Some(tls) = ClientTls::for_peers(&options.cluster.tls) {
+    if let Some(tls) = ClientTls::for_peers(&settings.cluster.tls) {
         files.extend(pair("peer-cert-file", tls.pair));
         files.extend(bundle("peer-trusted-ca-file", tls.trusted_ca));
     }
-    let outgoing = options.extended().peer_tls.client_pair.clone();
+    let outgoing = settings.peer_tls.client_pair.clone();
     files.extend(pair("peer-client-cert-file", outgoing));
     if !files.is_empty() {
         let collector = Box::new(CertificateFiles(files));

@@ -17,7 +17,7 @@ use quorate_storage::metrics::histogram;
 use crate::telemetry::timing::{Kind, Times};
 
 /// Counters since the start of the process.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Counters {
     reads: [Reads; 2],
     watchers: Arc<AtomicU64>,
@@ -28,6 +28,7 @@ pub struct Counters {
 }
 
 metrics! {
+    #[derive(Clone)]
     struct Metrics {
         failed: Family<FailureLabel, Counter>
             => "etcd_http_failed", "Failed key requests, excluding watches, by method and status";
@@ -45,13 +46,13 @@ metrics! {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Reads {
     succeeded: Counter,
     failed: Counter,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Requests {
     received: Counter,
     seconds: Histogram,

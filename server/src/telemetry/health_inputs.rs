@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_core::replica::Impairment;
@@ -18,38 +18,37 @@ use tracing::error;
 use super::event_log::EventLog;
 use super::recent::CounterHistory;
 use super::stuck_clients::{StuckClient, StuckClients};
-use crate::config::{Listen, Options};
+use crate::config::{Listen, Settings};
 
 /// The file in the data directory with the cluster ID and the Unix time of the last snapshot that a
 /// client saved. It is not synced, because losing it only makes `doctor` warn of a missing backup.
 const SNAPSHOT_FILE: &str = "last-snapshot";
 
-/// Starts empty, and is filled by [`Self::load`] once the member runs.
 #[derive(Debug, Default)]
 pub(crate) struct HealthInputs {
     snapshot_file: PathBuf,
-    pub(crate) requires_certificates: OnceLock<bool>,
-    pub(crate) has_peer_certificates: OnceLock<bool>,
-    is_in_statefulset: OnceLock<bool>,
+    pub(crate) requires_certificates: bool,
+    pub(crate) has_peer_certificates: bool,
+    is_in_statefulset: bool,
     /// A timeline with writes that this cluster lacks. The backup sets it through `PUT /admin/log`.
     pub(crate) lost_timeline: Mutex<Option<String>>,
     /// If `--force-new-cluster` created this cluster: the ID of the cluster that it replaced, and
     /// the v2 index up to which it has that cluster's writes.
-    pub(crate) forced_from: OnceLock<(String, u64)>,
-    pub(crate) doubts: OnceLock<Vec<String>>,
+    pub(crate) forced_from: Option<(String, u64)>,
+    pub(crate) doubts: Vec<String>,
     /// The doubts of the backup process, which sets them through `PUT /admin/log`.
     pub(crate) backup_doubts: Mutex<Vec<String>>,
     /// The names of its alerts, likewise.
     pub(crate) backup_alerts: Mutex<Vec<String>>,
-    pub(crate) token_key: OnceLock<String>,
-    pub(crate) request_limits: OnceLock<(usize, usize)>,
-    pub(crate) settings: OnceLock<BTreeMap<String, String>>,
+    pub(crate) token_key: Option<String>,
+    pub(crate) request_limits: Option<(usize, usize)>,
+    pub(crate) settings: BTreeMap<String, String>,
     pub(crate) counters: CounterHistory,
-    pub(crate) events: OnceLock<Arc<EventLog>>,
+    pub(crate) events: Option<Arc<EventLog>>,
     pub(crate) obstacles: Mutex<Vec<Obstacle>>,
     pub(crate) stuck_watches: StuckClients,
     /// Shared with the listeners' TLS, which exists earlier.
-    pub(crate) refused_certificates: OnceLock<Arc<StuckClients>>,
+    pub(crate) refused_certificates: Option<Arc<StuckClients>>,
 }
 
 /// Something that harms no open connection or file, but would stop a new one or a restart.
@@ -82,42 +81,38 @@ impl ObstacleKind {
 }
 
 impl HealthInputs {
-    pub(super) fn new(data_dir: &Path) -> Self {
+    pub(crate) fn new(data_dir: &Path) -> Self {
         Self {
             snapshot_file: data_dir.join(SNAPSHOT_FILE),
             ..Self::default()
         }
     }
 
-    pub(crate) fn load(&self, node: &Node, options: &Options) {
+    pub(crate) fn load(node: &Node, settings: &Settings) -> Self {
         // Without `--trusted-ca-file`, a member accepts certificates that anyone can obtain.
-        let has_ca = (options.client_tls.as_ref()).is_some_and(|tls| tls.trusted_ca.is_some());
-        let is_required = has_ca && options.listen.iter().all(Listen::is_https);
-        self.requires_certificates.get_or_init(|| is_required);
-        self.has_peer_certificates
-            .get_or_init(|| options.cluster.tls != PeerTls::SelfMade);
-        self.is_in_statefulset
-            .get_or_init(|| options.cluster.statefulset.is_some());
-        self.doubts
-            .get_or_init(|| options.extended().doubts.clone());
-        self.settings
-            .get_or_init(|| options.extended().shared_settings.clone());
-        let key = options.extended().v3.jwt_key.as_ref();
+        let has_ca = (settings.client_tls.as_ref()).is_some_and(|tls| tls.trusted_ca.is_some());
+        let key = settings.v3.jwt_key.as_ref();
         let key = key.map(|it| it.fingerprint(node.cluster_id()));
-        (self.token_key).get_or_init(|| key.unwrap_or_else(|| "none".to_owned()));
-        let limits = (options.value_bytes_max, options.extended().v3.txn_ops_max);
-        self.request_limits.get_or_init(|| limits);
-        if let Some(age) = self.recorded_snapshot_age(node.cluster_id()) {
+        let inputs = Self {
+            requires_certificates: has_ca && settings.listen.iter().all(Listen::is_https),
+            has_peer_certificates: settings.cluster.tls != PeerTls::SelfMade,
+            is_in_statefulset: settings.cluster.statefulset.is_some(),
+            forced_from: forced_from(&settings.data_dir),
+            doubts: settings.doubts.clone(),
+            token_key: Some(key.unwrap_or_else(|| "none".to_owned())),
+            request_limits: Some((settings.value_bytes_max, settings.v3.txn_ops_max)),
+            settings: settings.shared_settings.clone(),
+            ..Self::new(&settings.data_dir)
+        };
+        if let Some(age) = inputs.recorded_snapshot_age(node.cluster_id()) {
             node.set_backup_age(BackupKind::Snapshot, Some(age));
         }
-        if let Some(origin) = self.snapshot_file.parent().and_then(forced_from) {
-            self.forced_from.get_or_init(|| origin);
-        }
+        inputs
     }
 
     /// Why this member refuses to demote any member, if it does.
     pub(crate) fn demotion_obstacle(&self, diagnostics: &Diagnostics) -> Option<String> {
-        if self.is_in_statefulset.get() == Some(&true) {
+        if self.is_in_statefulset {
             return Some(
                 "with --statefulset all members vote, or a rollout would never end".into(),
             );
@@ -140,8 +135,7 @@ impl HealthInputs {
         }
         stuck.extend(
             self.refused_certificates
-                .get()
-                .into_iter()
+                .iter()
                 .flat_map(|it| it.report(now)),
         );
         stuck

@@ -18,7 +18,7 @@ use super::log_file::LogFile;
 use super::log_queue::LogQueue;
 use super::recent::ErrorRecorder;
 use super::systemd::{self, is_journal, with_priority};
-use crate::config::{LogFormat, LogOptions, LogOutput, Options, Rotation};
+use crate::config::{LogFormat, LogOptions, LogOutput, Options, Rotation, Settings};
 
 /// A handle for changing the log level at run time.
 #[derive(Clone)]
@@ -86,11 +86,11 @@ pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
 /// Starts logging as the flags specify. Logging must be started only once. Fails if the thread of
 /// an output cannot be started.
 pub fn start_with(options: &Options) -> io::Result<(LogLevel, FlushGuard)> {
-    let outputs = &options.extended().logs;
-    let (level, guard) = start_outputs(options.log_level, options.log_format, outputs)?;
+    let settings = Settings::from(options);
+    let (level, guard) = start_outputs(settings.log_level, settings.log_format, &settings.logs)?;
     // Doubtful settings reach stderr even if the log does not.
-    if !guard.has_stderr || options.log_level == "error" {
-        for doubt in &options.extended().doubts {
+    if !guard.has_stderr || settings.log_level == "error" {
+        for doubt in &settings.doubts {
             systemd::print(Level::WARN, format_args!("quorate: warning: {doubt}"));
         }
     }

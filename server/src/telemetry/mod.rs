@@ -9,6 +9,7 @@ pub(crate) mod health_inputs;
 mod log_file;
 mod log_queue;
 pub mod logging;
+pub(crate) mod monitoring;
 pub mod process;
 pub(crate) mod recent;
 pub(crate) mod scrape;

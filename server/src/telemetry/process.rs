@@ -1,15 +1,12 @@
 //! Measures this process: the standard Prometheus process metrics, free disk space and CPU time.
-//!
-//! [`ProcessMetrics`] also holds the member's other monitoring state, because the released `App`,
-//! which owns it, cannot gain fields.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -18,24 +15,18 @@ use quorate_storage::metrics;
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
-use tokio::sync::watch;
 
-use super::collection::Collections;
-use super::health_inputs::HealthInputs;
+use super::monitoring::Monitoring;
 use super::scrape::Scraper;
 use crate::config::memory::memory_limit;
-use crate::usage::Activity;
 
-/// The process metrics, and the state that the monitoring endpoints share.
+/// The process metrics.
 #[derive(Debug)]
 pub struct ProcessMetrics {
     pub(crate) scraper: Scraper,
-    pub(crate) health: HealthInputs,
-    pub(crate) activity: Arc<Activity>,
-    pub(crate) collections: AssertUnwindSafe<Collections>,
-    /// Recent samples of the number of calls that rates have delayed.
-    pub(crate) delayed_calls: AssertUnwindSafe<watch::Sender<Vec<(Instant, u64)>>>,
-    data_dir: PathBuf,
+    /// Set only for a program that uses the released `App`, which cannot gain a field for it.
+    pub(crate) of_app: AssertUnwindSafe<OnceLock<Arc<Monitoring>>>,
+    pub(crate) data_dir: PathBuf,
     /// Refreshed at each scrape. A value that cannot be read stays as it was.
     values: Values,
 }
@@ -62,10 +53,7 @@ impl ProcessMetrics {
     pub fn registered(registry: &mut Registry, data_dir: PathBuf) -> Self {
         let metrics = Self {
             scraper: Scraper::default(),
-            health: HealthInputs::new(&data_dir),
-            activity: Arc::new(Activity::new()),
-            collections: AssertUnwindSafe(Collections::new()),
-            delayed_calls: AssertUnwindSafe::default(),
+            of_app: AssertUnwindSafe::default(),
             data_dir,
             values: Values::registered(registry),
         };

@@ -29,13 +29,14 @@ use crate::auth::authorize::{self, Denied};
 use crate::auth::caller::certificate_name;
 use crate::auth::driver::{proposed, run_with};
 use crate::auth::revocation::WatchAccess;
+pub use crate::compat::app_handlers::serve_keys as serve;
 use crate::config::LocalReads;
 use crate::http::body::{self, Aborted};
 use crate::http::body_reader::ByteBody;
 use crate::http::client_library::needs_broken_connection;
 use crate::http::reply::{self, Reply};
 use crate::http::streaming::CHUNK_BYTES;
-use crate::state::App;
+use crate::member::Member;
 use crate::telemetry::timing::{Kind, RequestTimer};
 use crate::usage::Name;
 
@@ -52,8 +53,8 @@ const UNCHECKED_VALUE_BYTES_MAX: usize = 8 << 10;
 const BREAK_DELAY: Duration = Duration::from_millis(100);
 
 /// Handles a keys request. `key` is the decoded, canonical path after `/v2/keys`.
-pub async fn serve<B>(
-    app: &App,
+pub(crate) async fn serve_key<B>(
+    member: &Member,
     head: &Parts,
     key: &[u8],
     body: B,
@@ -65,7 +66,7 @@ where
     if !is_allowed_method(&head.method) {
         return reply::not_allowed(ALLOW);
     }
-    let mut reply = match handle(app, head, key, body, timer).await {
+    let mut reply = match handle(member, head, key, body, timer).await {
         Ok(reply) => reply,
         Err(error) => {
             let is_read = matches!(head.method, Method::GET | Method::HEAD);
@@ -79,21 +80,21 @@ where
                 || error == RequestError::Stopping.into()
                 || is_read && error == RequestError::Dropped.into()
             {
-                refuse_for_failover(app, head, error)
+                refuse_for_failover(member, head, error)
             } else {
                 refusal(&error)
             }
         }
     };
-    let cluster = app.cluster_id.clone();
+    let cluster = member.cluster_id.clone();
     reply.headers_mut().insert(headers::CLUSTER_ID, cluster);
     reply
 }
 
 /// Refuses a request that has had no effect. If this member has stepped aside or is stopping, the
 /// response makes the client try another member.
-fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
-    let limit = match app.node.impairment() {
+fn refuse_for_failover(member: &Member, head: &Parts, error: Error) -> Reply {
+    let limit = match member.node.impairment() {
         Some(_) => Some(Limit::SteppedAside),
         None => (error == RequestError::Busy.into()).then_some(Limit::Pending),
     };
@@ -103,10 +104,10 @@ fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
         record.refuse(limit);
     }
     // Replace the text of an overload with the real cause.
-    let cause = stepped_aside(app).filter(|_| error == RequestError::Busy.into());
+    let cause = stepped_aside(member).filter(|_| error == RequestError::Busy.into());
     let error = cause.map_or(error, |cause| Error::new(Code::Busy, cause));
     let reply = refusal(&error);
-    let is_leaving = app.node.impairment().is_some() || error == RequestError::Stopping.into();
+    let is_leaving = member.node.impairment().is_some() || error == RequestError::Stopping.into();
     if !is_leaving || !needs_broken_connection(&head.headers) {
         return reply;
     }
@@ -117,9 +118,9 @@ fn refuse_for_failover(app: &App, head: &Parts, error: Error) -> Reply {
 }
 
 /// Why this member refuses requests as if it were overloaded, if it is lagging or corrupt.
-pub(crate) fn stepped_aside(app: &App) -> Option<String> {
+pub(crate) fn stepped_aside(member: &Member) -> Option<String> {
     use Impairment::{Corrupt, DirectoryLost, Lagging};
-    let cause = app.node.impairment();
+    let cause = member.node.impairment();
     let cause = cause.filter(|it| matches!(it, Lagging | Corrupt | DirectoryLost))?;
     Some(format!(
         "quorate: this member has stepped aside because {cause}; use another member"
@@ -127,14 +128,14 @@ pub(crate) fn stepped_aside(app: &App) -> Option<String> {
 }
 
 async fn handle(
-    app: &App,
+    member: &Member,
     head: &Parts,
     key: &[u8],
     body: impl ByteBody,
     timer: &mut RequestTimer,
 ) -> Result<Reply, Error> {
-    let params = read_params(app, head, body).await?;
-    if app.node.impairment() == Some(Impairment::Corrupt) {
+    let params = read_params(member, head, body).await?;
+    if member.node.impairment() == Some(Impairment::Corrupt) {
         // Core would still serve a local read from the corrupt data.
         return Err(RequestError::Busy.into());
     }
@@ -152,16 +153,16 @@ async fn handle(
         timer.understood(Kind::of(&head.method, params.quorum == Some(true)));
     }
     if !is_read {
-        write(app, head, access, path, &params, timer).await
+        write(member, head, access, path, &params, timer).await
     } else if params.wait {
-        Box::pin(start_watch(app, head, access, &path, &params)).await
+        Box::pin(start_watch(member, head, access, &path, &params)).await
     } else {
-        get(app, head, access, &path, &params, timer).await
+        get(member, head, access, &path, &params, timer).await
     }
 }
 
 async fn start_watch(
-    app: &App,
+    member: &Member,
     head: &Parts,
     access: Access<'_>,
     path: &Path,
@@ -169,9 +170,9 @@ async fn start_watch(
 ) -> Result<Reply, Error> {
     let start = |permit: Permit| async move {
         let guard = WatchGuard::new(access, &permit);
-        let access = WatchAccess::new(&app.node, &app.passwords, head, guard);
+        let access = WatchAccess::new(&member.node, &member.passwords, head, guard);
         let started = watch::serve_restricted(
-            app,
+            member,
             path.clone(),
             params,
             &head.headers,
@@ -181,7 +182,7 @@ async fn start_watch(
         .await;
         started.map(|reply| watch::revocable(reply, access, &head.headers))
     };
-    let authorizer = app.authorizer(head);
+    let authorizer = member.authorizer(head);
     let started = authorizer.run(Need::Watch(access), start, |_| Completion::Done);
     match started.await {
         Err(Denied::Busy) if event_stream::is_wanted(&head.headers) => {
@@ -192,7 +193,7 @@ async fn start_watch(
 }
 
 async fn write(
-    app: &App,
+    member: &Member,
     head: &Parts,
     access: Access<'_>,
     path: Path,
@@ -207,7 +208,7 @@ async fn write(
         operation,
         has_id: matches!(client, Ok(Some(_))),
     };
-    let node = &app.node_for(&head.headers);
+    let node = &member.node_for(&head.headers);
     let propose = |permit: Permit| async move {
         let command = permit.write(client.clone()?, operation.clone());
         let command = command.ok_or(Denied::Credentials)?;
@@ -218,12 +219,20 @@ async fn write(
             return Ok(node.propose(command).await);
         }
         Box::pin(propose_under_limits(
-            app, head, node, &permit, path, command,
+            member, head, node, &permit, path, command,
         ))
         .await
     };
-    let (mut state, authorizer) = (Authorization::default(), app.authorizer(head));
-    let result = run_with(&mut state, &app.node, &authorizer, need, propose, proposed).await;
+    let (mut state, authorizer) = (Authorization::default(), member.authorizer(head));
+    let result = run_with(
+        &mut state,
+        &member.node,
+        &authorizer,
+        need,
+        propose,
+        proposed,
+    )
+    .await;
     let result = match result {
         // The write was submitted, and then denied on a retry. The first attempt may have taken
         // effect, so report an unknown outcome: a denial would promise that nothing was written.
@@ -233,24 +242,24 @@ async fn write(
     timer.answered();
     let response = match result {
         Err(error @ RequestError::NotLeader { .. }) => {
-            return Ok(refuse_for_failover(app, head, error.into()));
+            return Ok(refuse_for_failover(member, head, error.into()));
         }
         result => result?,
     };
-    app.calendar.observe(response.header.now);
-    Ok(write_reply(app, params, &response))
+    member.calendar.observe(response.header.now);
+    Ok(write_reply(member, params, &response))
 }
 
 /// Waits for the write's rates and for the write window, and then proposes it within its quotas.
 async fn propose_under_limits(
-    app: &App,
+    member: &Member,
     head: &Parts,
     node: &Node,
     permit: &Permit,
     path: &Path,
     command: Command,
 ) -> Result<Result<Response, RequestError>, Error> {
-    pace(app, head, permit, path, Some(&command)).await?;
+    pace(member, head, permit, path, Some(&command)).await?;
     let has_quota = Quotas::apply_to_command(permit.auth().rules(), &command);
     let weight = WriteWeight::of_command(&command);
     let proposal = {
@@ -276,7 +285,7 @@ async fn propose_under_limits(
 }
 
 async fn pace(
-    app: &App,
+    member: &Member,
     head: &Parts,
     permit: &Permit,
     path: &Path,
@@ -292,20 +301,20 @@ async fn pace(
     } else {
         certificate_name(head)
     };
-    app.identify(head);
+    member.identify(head);
     let demand = Demand::of_path(permit.auth(), user.as_deref(), path, command);
-    rules::pace(&app.node, record, demand).await
+    rules::pace(&member.node, record, demand).await
 }
 
-async fn read_params(app: &App, head: &Parts, body: impl ByteBody) -> Result<Params, Error> {
+async fn read_params(member: &Member, head: &Parts, body: impl ByteBody) -> Result<Params, Error> {
     let kind = head.headers.get(header::CONTENT_TYPE);
     let form = if params::is_form(&head.method, kind.map(HeaderValue::as_bytes))? {
-        Some(app.intake.read_for(head, body).await?)
+        Some(member.intake.read_for(head, body).await?)
     } else {
         None
     };
     let query = head.uri.query().unwrap_or_default();
-    let bytes_max = app.value_bytes_max;
+    let bytes_max = member.value_bytes_max;
     if form
         .as_ref()
         .is_none_or(|form| form.len() <= INLINE_FORM_BYTES_MAX)
@@ -314,7 +323,7 @@ async fn read_params(app: &App, head: &Parts, body: impl ByteBody) -> Result<Par
     }
     let (method, query) = (head.method.clone(), query.to_owned());
     let parse = move || Params::read(&method, query.as_bytes(), form.as_deref(), bytes_max);
-    let parsed = Box::pin(app.node.offload(Owner::Client(None), parse)).await;
+    let parsed = Box::pin(member.node.offload(Owner::Client(None), parse)).await;
     parsed.ok_or(RequestError::Stopping)?
 }
 
@@ -427,7 +436,7 @@ fn compare(params: &Params) -> Option<Compare> {
 }
 
 async fn get(
-    app: &App,
+    member: &Member,
     head: &Parts,
     access: Access<'_>,
     path: &Path,
@@ -435,7 +444,7 @@ async fn get(
     timer: &mut RequestTimer,
 ) -> Result<Reply, Error> {
     // Reads are linearizable, unless the client and `--local-reads` both allow otherwise.
-    let local = params.quorum == Some(false) && app.local_reads == LocalReads::Asked;
+    let local = params.quorum == Some(false) && member.local_reads == LocalReads::Asked;
     let query = || Query {
         path: path.clone(),
         recursive: params.recursive,
@@ -447,25 +456,25 @@ async fn get(
             Consistency::Linearizable
         },
     };
-    let node = &app.node_for(&head.headers);
+    let node = &member.node_for(&head.headers);
     let read = |permit: Permit| {
         if permit.auth().rules().is_empty() {
             return Either::Left(node.read_lazy(query()).map(Ok::<_, Stopped>));
         }
         Either::Right(Box::pin(async move {
-            pace(app, head, &permit, path, None).await?;
+            pace(member, head, &permit, path, None).await?;
             Ok(node.read_lazy(query()).await)
         }))
     };
-    let authorizer = app.authorizer(head);
+    let authorizer = member.authorizer(head);
     let result = authorizer
         .run(Need::Read(access), read, read_completion)
         .await??;
     timer.answered();
-    app.counts.read(params.recursive, result.is_ok());
+    member.counts.read(params.recursive, result.is_ok());
     let read = result?;
     let Response { header, body } = read.response;
-    app.calendar.observe(header.now);
+    member.calendar.observe(header.now);
     let Body::Found(top) = body else {
         unreachable!("a read returns a node")
     };
@@ -476,7 +485,7 @@ async fn get(
         }
         Some(_) | None => None,
     };
-    let mut reply = listing::respond(app, head, top, read.listing, header.now).await?;
+    let mut reply = listing::respond(member, head, top, read.listing, header.now).await?;
     headers::position(reply.headers_mut(), header.revision, &header);
     // The age is unknown if this member has not heard from any leader yet.
     if local && let Some(age) = read.age {
@@ -499,7 +508,7 @@ const fn read_completion(
     }
 }
 
-fn write_reply(app: &App, params: &Params, response: &Response) -> Reply {
+fn write_reply(member: &Member, params: &Params, response: &Response) -> Reply {
     let event = match &response.body {
         Body::Changed(event) => event,
         Body::Done | Body::Found(_) => unreachable!("a write of a key is an event"),
@@ -508,7 +517,7 @@ fn write_reply(app: &App, params: &Params, response: &Response) -> Reply {
     if params.no_value_on_success && !event.action.removes() {
         json::bare(&mut document, json::action(event.action));
     } else {
-        json::event(&mut document, event, &app.calendar);
+        json::event(&mut document, event, &member.calendar);
     }
     let mut reply = reply::json(status(event), document);
     headers::position(reply.headers_mut(), event.id.index(), &response.header);

@@ -15,7 +15,7 @@ use crate::calendar::Calendar;
 use crate::http::json::string_content;
 use crate::http::reply::{self, Reply};
 use crate::http::streaming::{CHUNK_BYTES, ChunkSource};
-use crate::state::App;
+use crate::member::Member;
 
 /// Values are encoded in pieces of this size, which escaping can make six times as long.
 const PIECE_BYTES: usize = 4 << 10;
@@ -26,7 +26,7 @@ const MEASURED_NODES_MAX: usize = 10_000;
 const MEASURED_BYTES_MAX: usize = 32 << 20;
 
 pub(super) async fn respond(
-    app: &App,
+    member: &Member,
     head: &Parts,
     top: Tree,
     listing: Option<Listing>,
@@ -34,22 +34,23 @@ pub(super) async fn respond(
 ) -> Result<Reply, Error> {
     let mut encoder = Encoder::new(top.clone(), listing.clone(), now);
     let mut document = json::buffer(&top.path, [&top.node]);
-    encoder.encode(&mut document, CHUNK_BYTES, &app.calendar);
+    encoder.encode(&mut document, CHUNK_BYTES, &member.calendar);
     if encoder.is_done() {
         return Ok(reply::json(StatusCode::OK, document));
     }
     // Discard the first chunk and encode it again later, so that no buffer is held while the
     // response waits for its share of the budget.
     drop((encoder, document));
-    let owner = owner::of_request(&app.node, &app.passwords, head).unwrap_or(Owner::Client(None));
+    let owner =
+        owner::of_request(&member.node, &member.passwords, head).unwrap_or(Owner::Client(None));
     let snapshot = listing.as_ref().map(|it| it.snapshot().clone());
     let source = Source {
         encoder: Encoder::new(top, listing, now),
-        calendar: app.calendar.frozen(),
+        calendar: member.calendar.frozen(),
     };
     let busy = || Error::new(Code::Busy, "quorate: too many large responses in progress");
-    let reply = Box::pin((app.intake.streamer).respond(
-        &app.node,
+    let reply = Box::pin((member.intake.streamer).respond(
+        &member.node,
         (owner, Record::of(head)),
         source,
         snapshot,

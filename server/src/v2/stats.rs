@@ -9,8 +9,11 @@ use quorate_runtime::Follower;
 use serde::Serialize;
 
 use super::date;
+pub use crate::compat::app_handlers::{
+    stats_leader as leader, stats_member as member, stats_store as store,
+};
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -95,15 +98,15 @@ impl FollowerStats {
 }
 
 /// `GET /v2/stats/store`: operations since the start, on this member.
-pub async fn store(app: &App, method: &Method) -> Reply {
+pub(crate) async fn serve_store(member: &Member, method: &Method) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
     }
-    let Ok(view) = app.node.view().await else {
+    let Ok(view) = member.node.view().await else {
         return stopped();
     };
     let stats = view.stats;
-    let (gets, gets_failed) = app.counts.reads();
+    let (gets, gets_failed) = member.counts.reads();
     let fields = [
         ("getsSuccess", gets),
         ("getsFail", gets_failed),
@@ -120,18 +123,18 @@ pub async fn store(app: &App, method: &Method) -> Reply {
         ("compareAndDeleteSuccess", stats.compare_deletes.success),
         ("compareAndDeleteFail", stats.compare_deletes.fail),
         ("expireCount", stats.expired),
-        ("watchers", app.counts.watchers()),
+        ("watchers", member.counts.watchers()),
     ];
     let fields = fields.map(|(name, number)| format!("\"{name}\":{number}"));
     reply::json(StatusCode::OK, format!("{{{}}}", fields.join(",")))
 }
 
 /// `GET /v2/stats/self`: this member and its leader.
-pub async fn member(app: &App, method: &Method) -> Reply {
+pub(crate) async fn serve_self(member: &Member, method: &Method) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
     }
-    let Ok(view) = app.node.view().await else {
+    let Ok(view) = member.node.view().await else {
         return stopped();
     };
     let state = match view.status.role {
@@ -140,13 +143,13 @@ pub async fn member(app: &App, method: &Method) -> Reply {
         Role::PreCandidate => "StatePreCandidate",
         Role::Candidate => "StateCandidate",
     };
-    let start = rfc3339(app.started);
+    let start = rfc3339(member.started);
     let since = SystemTime::now().checked_sub(view.leader_for);
-    let since = rfc3339(since.unwrap_or(app.started));
+    let since = rfc3339(since.unwrap_or(member.started));
     let leader = view.status.leader.map(|leader| leader.to_string());
     let [receiving, sending] = view.rates;
     let document = SelfStats {
-        name: &app.name,
+        name: &member.name,
         id: view.status.id.to_string(),
         state,
         start_time: &start,
@@ -167,11 +170,11 @@ pub async fn member(app: &App, method: &Method) -> Reply {
 }
 
 /// `GET /v2/stats/leader`: what the leader knows of its followers.
-pub async fn leader(app: &App, method: &Method) -> Reply {
+pub(crate) async fn serve_leader(member: &Member, method: &Method) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
     }
-    match app.node.view().await {
+    match member.node.view().await {
         Ok(view) if view.status.role == Role::Leader => {
             let followers = view.traffic.followers.iter();
             let followers =

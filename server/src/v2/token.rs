@@ -7,9 +7,10 @@ use http_body_util::Full;
 use quorate_util::random;
 
 use super::keys;
+pub use crate::compat::app_handlers::serve_token as serve;
 use crate::http::access::OverTls;
 use crate::http::reply::{self, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::telemetry::timing::RequestTimer;
 
 /// The directory of tokens. The underscore hides it from listings.
@@ -18,7 +19,7 @@ const TOKENS: &str = "/_discovery";
 const DEFAULT_SIZE: u64 = 3;
 
 /// Creates a token and responds with its URL. The caller needs permission to write the token's key.
-pub async fn serve(app: &App, head: &Parts, timer: &mut RequestTimer) -> Reply {
+pub(crate) async fn handle(member: &Member, head: &Parts, timer: &mut RequestTimer) -> Reply {
     if !matches!(head.method, Method::GET | Method::PUT | Method::POST) {
         return reply::not_allowed("GET,PUT,POST");
     }
@@ -31,7 +32,7 @@ pub async fn serve(app: &App, head: &Parts, timer: &mut RequestTimer) -> Reply {
     };
     let token = format!("{TOKENS}/{:032x}", u128::from_le_bytes(random::bytes()));
 
-    let written = write(app, head, &format!("{token}/_config/size"), size, timer).await;
+    let written = write(member, head, &format!("{token}/_config/size"), size, timer).await;
     if written.status() != StatusCode::CREATED {
         return written;
     }
@@ -49,7 +50,13 @@ pub async fn serve(app: &App, head: &Parts, timer: &mut RequestTimer) -> Reply {
     reply::full(StatusCode::OK, reply::TEXT, url)
 }
 
-async fn write(app: &App, head: &Parts, key: &str, size: u64, timer: &mut RequestTimer) -> Reply {
+async fn write(
+    member: &Member,
+    head: &Parts,
+    key: &str,
+    size: u64,
+    timer: &mut RequestTimer,
+) -> Reply {
     let mut put = head.clone();
     put.method = Method::PUT;
     put.uri = format!("/v2/keys{key}")
@@ -59,5 +66,5 @@ async fn write(app: &App, head: &Parts, key: &str, size: u64, timer: &mut Reques
     let form = HeaderValue::from_static("application/x-www-form-urlencoded");
     put.headers.insert(header::CONTENT_TYPE, form);
     let body = Full::<Bytes>::from(format!("value={size}"));
-    keys::serve(app, &put, key.as_bytes(), body, timer).await
+    keys::serve_key(member, &put, key.as_bytes(), body, timer).await
 }

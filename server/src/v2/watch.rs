@@ -21,9 +21,10 @@ use crate::admission::Record;
 use crate::auth::authorize::Denied;
 use crate::auth::revocation::WatchAccess;
 use crate::calendar::{Calendar, unix_nanos};
+pub use crate::compat::app_handlers::serve_watch as serve;
 use crate::http::body::{Aborted, Body, EventBody, EventSource};
 use crate::http::reply::{self, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::telemetry::counters::Open;
 
 #[doc(hidden)]
@@ -70,20 +71,9 @@ impl Form {
     }
 }
 
-/// Starts a watch. The response's headers are sent at once, and its events as they occur. Fails if
-/// the watch cannot start, such as below the oldest retained index.
-pub async fn serve(
-    app: &App,
-    path: Path,
-    params: &Params,
-    request_headers: &HeaderMap,
-) -> Result<Reply, Error> {
-    serve_restricted(app, path, params, request_headers, NodeKinds::ALL, None).await
-}
-
 /// Like [`serve`], for a client that may read only these kinds of node at `path`.
-pub(super) async fn serve_restricted(
-    app: &App,
+pub(crate) async fn serve_restricted(
+    member: &Member,
     path: Path,
     params: &Params,
     request_headers: &HeaderMap,
@@ -97,7 +87,7 @@ pub(super) async fn serve_restricted(
         recursive: params.recursive,
     };
     let form = Form::of(params, request_headers);
-    let node = app.node_for(request_headers);
+    let node = member.node_for(request_headers);
     let stream_reply = |header: Header, mut watcher: Watcher, kind: HeaderValue, opening| {
         if let Some(record) = record {
             watcher.set_meter(record.unread_meter());
@@ -105,15 +95,15 @@ pub(super) async fn serve_restricted(
         }
         let stream = WatchStream {
             opening,
-            watching: Some((watcher, app.counts.watcher())),
-            node: app.node.clone(),
-            calendar: Arc::clone(&app.calendar),
+            watching: Some((watcher, member.counts.watcher())),
+            node: member.node.clone(),
+            calendar: Arc::clone(&member.calendar),
             form,
             heartbeat: form.heartbeat(params.heartbeat),
             denied_key,
             record: record.cloned(),
         };
-        app.calendar.observe(header.now);
+        member.calendar.observe(header.now);
         let mut reply = Reply::new(Body::Watch(EventBody::boxed(stream)));
         let fields = reply.headers_mut();
         fields.insert(header::CONTENT_TYPE, kind);
@@ -143,9 +133,10 @@ pub(super) async fn serve_restricted(
         && matches!(end.reason, EndReason::Cleared { .. })
     {
         // Otherwise a v2 client is only identified once it has its response.
-        app.identify(head);
+        member.identify(head);
         let start = format!("v2 index {}", end.resume.0);
-        app.process
+        member
+            .monitoring
             .health
             .stuck_watches
             .record_watch(record, &start);

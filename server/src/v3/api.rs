@@ -10,9 +10,9 @@ use quorate_core::NodeId;
 use tokio::sync::{Semaphore, watch};
 
 use super::metrics::Metrics;
-use crate::config::{BODIES_BYTES_MAX, Options, V3Options};
+use crate::config::{BODIES_BYTES_MAX, Settings, V3Options};
 use crate::http::body_reader::BodyReader;
-use crate::state::App;
+use crate::member::Member;
 use crate::telemetry::security::SecurityLog;
 
 /// How far etcd's transport limit lies above `--max-request-bytes`.
@@ -23,7 +23,7 @@ const SNAPSHOTS_MAX: usize = 4;
 
 #[derive(Debug)]
 pub(crate) struct Api {
-    pub(super) app: Arc<App>,
+    pub(super) member: Arc<Member>,
     pub(super) options: V3Options,
     pub(super) election_timeout: Duration,
     pub(super) cluster_id: u64,
@@ -51,16 +51,16 @@ pub(super) enum Availability {
 
 impl Api {
     pub(super) fn new(
-        app: Arc<App>,
-        options: &Options,
+        member: Arc<Member>,
+        settings: &Settings,
         metrics: Metrics,
         security_log: Arc<SecurityLog>,
     ) -> Self {
-        let message_bytes_max = options.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
+        let message_bytes_max = settings.value_bytes_max + MESSAGE_OVERHEAD_BYTES;
         Self {
-            options: options.extended().v3.clone(),
-            election_timeout: options.election_timeout,
-            cluster_id: app.node.cluster_id(),
+            options: settings.v3.clone(),
+            election_timeout: settings.election_timeout,
+            cluster_id: member.node.cluster_id(),
             message_bytes_max,
             // JSON with base64 is larger than the message that it encodes.
             bodies: BodyReader::new(2 * message_bytes_max, BODIES_BYTES_MAX),
@@ -68,10 +68,10 @@ impl Api {
             metrics,
             has_served_kv: AtomicBool::new(false),
             security_log,
-            leader: app.node.leader_changes(),
+            leader: member.node.leader_changes(),
             availability: watch::Sender::new(Availability::Serving),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
-            app,
+            member,
         }
     }
 

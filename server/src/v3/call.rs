@@ -21,7 +21,7 @@ use super::wire::{grpc, json};
 use crate::admission::{Charge, ChargeKind, Record};
 use crate::auth::caller::{AuthError, Caller};
 use crate::auth::owner;
-use crate::state::App;
+use crate::member::Member;
 
 /// Larger messages are processed on a worker thread.
 pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
@@ -83,8 +83,8 @@ pub(super) struct Encoded {
 }
 
 impl Call {
-    pub(super) fn app(&self) -> &App {
-        &self.api.app
+    pub(super) fn member(&self) -> &Member {
+        &self.api.member
     }
 
     pub(super) fn method(&self) -> &'static Method {
@@ -119,7 +119,7 @@ impl Call {
 
     /// Restarts the idle timeout of the stream's token, unless it has expired.
     pub(super) fn renew_token(&self) -> Result<(), AuthError> {
-        self.caller.renew(&self.node, &self.app().passwords)
+        self.caller.renew(&self.node, &self.member().passwords)
     }
 
     pub(super) fn owner(&self) -> Owner {

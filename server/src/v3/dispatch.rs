@@ -28,13 +28,13 @@ use super::{error, tasks};
 use crate::admission::{ChargeKind, Record, offload_future};
 use crate::auth::caller::Caller;
 use crate::auth::owner;
-use crate::config::Options;
+use crate::config::Settings;
 use crate::http::body_reader::pass_over;
 use crate::http::client_library::v3_failover;
 use crate::http::grpc_metadata::Metadata;
 use crate::http::reply::{self, Reply, with_header};
 use crate::http::{Connection, Incoming, websocket};
-use crate::state::App;
+use crate::member::Member;
 use crate::telemetry::security::SecurityLog;
 use crate::version::is_v3_active;
 
@@ -44,12 +44,16 @@ const OPERATION_BYTES: usize = 512;
 /// A transaction with more comparisons and operations is a large request, however short it is.
 const INLINE_OPERATIONS_MAX: usize = 1024;
 
-pub(crate) fn start(app: Arc<App>, options: &Options, security_log: Arc<SecurityLog>) -> Arc<Api> {
+pub(crate) fn start(
+    member: Arc<Member>,
+    settings: &Settings,
+    security_log: Arc<SecurityLog>,
+) -> Arc<Api> {
     let methods = METHODS.iter().map(Method::labels);
     let register = |registry: &mut _| Metrics::new(registry, methods);
-    let metrics = app.node.metrics().register(register);
-    let api = Arc::new(Api::new(app, options, metrics, security_log));
-    tokio::spawn(tasks::run(Arc::clone(&api), options.extended().enable_v2));
+    let metrics = member.node.metrics().register(register);
+    let api = Arc::new(Api::new(member, settings, metrics, security_log));
+    tokio::spawn(tasks::run(Arc::clone(&api), settings.enable_v2));
     api
 }
 
@@ -84,7 +88,7 @@ pub(crate) async fn respond_json(
     connection: &Connection,
 ) -> Reply {
     let mut cors = HeaderMap::new();
-    api.app.gatekeeper.allow(&head, &mut cors);
+    api.member.gatekeeper.allow(&head, &mut cors);
     let mut reply = match route_gateway(api, &head) {
         Ok(method) => {
             json::adopt_metadata(&mut head.headers);
@@ -103,7 +107,7 @@ pub(crate) async fn respond_json(
 
 /// Returns the index in `METHODS` of a gateway request's method, or the response to send instead.
 fn route_gateway(api: &Api, head: &Parts) -> Result<usize, Box<Reply>> {
-    if let Some(refusal) = api.app.gatekeeper.refuse(head) {
+    if let Some(refusal) = api.member.gatekeeper.refuse(head) {
         return Err(refusal.into());
     }
     let path = json::gateway_path(head.uri.path()).unwrap_or_default();
@@ -135,7 +139,7 @@ async fn serve(
     index: usize,
     format: Option<Format>,
 ) -> Reply {
-    let (node, passwords, method) = (&api.app.node, &api.app.passwords, &METHODS[index]);
+    let (node, passwords, method) = (&api.member.node, &api.member.passwords, &METHODS[index]);
     let record = body
         .record
         .clone()

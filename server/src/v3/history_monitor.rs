@@ -19,7 +19,7 @@ pub(super) async fn run(api: &Api) {
     let throttle: LogThrottle = LogThrottle::new(1, EXPECTED_AGE);
     // The store's v2 index at recent times, oldest first.
     let mut samples = VecDeque::<(Instant, u64)>::new();
-    while let Ok(view) = api.app.node.view().await {
+    while let Ok(view) = api.member.node.view().await {
         let now = Instant::now();
         let settings = &view.settings;
         samples.retain(|&(time, _)| now - time < EXPECTED_AGE.min(settings.history_age));

@@ -90,7 +90,7 @@ impl Reporter {
 
     fn time(&self, status: StatusCode, whole: std::time::Duration) {
         let (call, times) = (&self.call, Times { whole, parts: None });
-        let (slow, record) = (&call.app().slow, &call.record);
+        let (slow, record) = (&call.member().slow, &call.record);
         slow.observe(&call.node, record, &call.head, status, &times, self.length);
     }
 }
@@ -136,7 +136,7 @@ impl Drop for Reporter {
                 | Code::Internal
                 | Code::DataLoss
         ) {
-            call.api.app.process.activity.add_failure();
+            call.api.member.monitoring.activity.add_failure();
         }
         if code != Code::Cancelled && !call.method().has(UNTIMED) {
             self.length = self.length.or((code != Code::Ok).then_some(0));

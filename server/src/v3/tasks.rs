@@ -13,20 +13,20 @@ use crate::sync::stopping;
 pub(super) async fn run(api: Arc<Api>, serves_v2: bool) {
     let guests = async {
         if serves_v2 {
-            warn_about_guests(&api.app.node).await;
+            warn_about_guests(&api.member.node).await;
         }
     };
     let work = async {
         tokio::join!(
             guests,
-            remove_void_grants(&api.app.node),
+            remove_void_grants(&api.member.node),
             track_leader(&api),
-            api.app.node.report_unread_events(),
+            api.member.node.report_unread_events(),
             history_monitor::run(&api)
         )
     };
     tokio::select! {
-        () = stopping(&api.app.node) => {}
+        () = stopping(&api.member.node) => {}
         _ = work => {}
     }
     api.availability.send_replace(Availability::Stopping);

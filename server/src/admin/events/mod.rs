@@ -12,20 +12,20 @@ use serde_json::json;
 use super::collect::{self, Query};
 use super::history::uncached;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::telemetry::event_log::{Event, Kind};
 pub(super) use recording::FindingRecorder;
 pub(crate) use recording::record_cluster;
 
-pub(crate) async fn serve(app: &App, head: &Parts) -> Reply {
+pub(crate) async fn serve(member: &Member, head: &Parts) -> Reply {
     if head.method != Method::GET {
         return reply::not_allowed("GET");
     }
-    match app
-        .process
+    match member
+        .monitoring
         .collections
         .events
-        .get(describe(app.node.clone()))
+        .get(describe(member.node.clone()))
         .await
     {
         Some(document) => uncached(reply::json(StatusCode::OK, document)),

@@ -15,7 +15,7 @@ use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use url::Url;
 
-use crate::config::{ClientTls, Options};
+use crate::config::{ClientTls, Settings};
 use crate::telemetry::health_inputs::{Obstacle, ObstacleKind};
 
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -51,8 +51,8 @@ pub(super) struct ClientUrls {
 }
 
 impl ClientUrls {
-    pub(super) fn new(options: &Options) -> Self {
-        let targets = options.advertise_client_urls.iter().map(|url| Target {
+    pub(super) fn new(settings: &Settings) -> Self {
+        let targets = settings.advertise_client_urls.iter().map(|url| Target {
             url: url.clone(),
             best: Progress::None,
             error: None,
@@ -60,7 +60,7 @@ impl ClientUrls {
         });
         Self {
             targets: targets.filter(|it| it.url.starts_with("http")).collect(),
-            tls: options.client_tls.clone(),
+            tls: settings.client_tls.clone(),
             files: Vec::new(),
             // A load balancer at that URL may not be ready for a member that has just started. TLS
             // files count as changed, so they are checked at once, before they can be replaced.

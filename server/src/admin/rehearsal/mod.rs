@@ -12,8 +12,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::admission::Budget;
-use crate::config::Options;
-use crate::state::App;
+use crate::config::Settings;
+use crate::member::Member;
 use crate::sync::{lock, stopping};
 use crate::telemetry::health_inputs::Obstacle;
 use client_urls::ClientUrls;
@@ -25,9 +25,9 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const FREE_CONNECTIONS_MIN: usize = 64;
 
 /// Runs until the member stops.
-pub(crate) async fn run(app: Arc<App>, budget: Arc<Budget>, options: Options) {
-    let mut shutdown = pin!(stopping(&app.node));
-    let Ok(mut rehearsal) = spawn_blocking(move || Rehearsal::new(options)).await else {
+pub(crate) async fn run(member: Arc<Member>, budget: Arc<Budget>, settings: Settings) {
+    let mut shutdown = pin!(stopping(&member.node));
+    let Ok(mut rehearsal) = spawn_blocking(move || Rehearsal::new(settings)).await else {
         return;
     };
     loop {
@@ -37,7 +37,7 @@ pub(crate) async fn run(app: Arc<App>, budget: Arc<Budget>, options: Options) {
             return;
         };
         rehearsal = returned;
-        *lock(&app.process.health.obstacles) = obstacles;
+        *lock(&member.monitoring.health.obstacles) = obstacles;
         if timeout(INTERVAL, &mut shutdown).await.is_ok() {
             return;
         }
@@ -50,10 +50,10 @@ struct Rehearsal {
 }
 
 impl Rehearsal {
-    fn new(options: Options) -> Self {
+    fn new(settings: Settings) -> Self {
         Self {
-            client_urls: ClientUrls::new(&options),
-            restart: Restart::new(options),
+            client_urls: ClientUrls::new(&settings),
+            restart: Restart::new(settings),
         }
     }
 

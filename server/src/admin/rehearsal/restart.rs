@@ -9,7 +9,7 @@ use quorate_runtime::tls::{PemFile, Verifier};
 use quorate_storage::layout::WAL;
 use rustix::fs::{Access, access, statvfs};
 
-use crate::config::{ClientTls, Listen, LogOutput, Options};
+use crate::config::{ClientTls, Listen, LogOutput, Settings};
 use crate::telemetry::health_inputs::{Obstacle, ObstacleKind};
 
 /// A start, a checkpoint and a snapshot each create files. A volume needs this many free inodes, or
@@ -18,15 +18,15 @@ const FREE_INODES_MIN: u64 = 1000;
 
 pub(super) struct Restart {
     /// The configuration as it was parsed at the start. A swap or a program changes it afterwards.
-    first: Option<Box<Options>>,
-    running: Options,
+    first: Option<Settings>,
+    running: Settings,
     /// The path by which the process was started, if that is known.
     program: Option<PathBuf>,
 }
 
 impl Restart {
-    pub(super) fn new(running: Options) -> Self {
-        let sources = running.extended().sources.as_ref();
+    pub(super) fn new(running: Settings) -> Self {
+        let sources = running.sources.as_ref();
         let program = env::args_os().next().map(PathBuf::from);
         Self {
             program: program.filter(|it| it.is_file() && check_executable(it).is_ok()),
@@ -38,13 +38,7 @@ impl Restart {
     pub(super) fn obstacles(&self) -> Vec<Obstacle> {
         let data_dir = &self.running.data_dir;
         let mut found = Vec::from_iter(inodes(data_dir).or_else(|| inodes(&data_dir.join(WAL))));
-        match self
-            .running
-            .extended()
-            .sources
-            .as_ref()
-            .map(|it| it.parse())
-        {
+        match self.running.sources.as_ref().map(|it| it.parse()) {
             Some(Ok(next)) => {
                 found.extend(
                     check_start(&self.running, &next)
@@ -72,32 +66,31 @@ fn inodes(path: &Path) -> Option<Obstacle> {
         .then(|| ObstacleKind::Inodes.with(format!("{free} of {total} are free")))
 }
 
-fn check_start(running: &Options, next: &Options) -> Result<(), String> {
-    let extended = next.extended();
+fn check_start(running: &Settings, next: &Settings) -> Result<(), String> {
     let listeners = [&next.listen, &next.listen_metrics, &next.cluster.listen];
     listeners
         .into_iter()
         .flatten()
         .try_for_each(check_address)?;
-    let tls = |it: &Options| [it.client_tls.clone(), ClientTls::for_peers(&it.cluster.tls)];
+    let tls = |it: &Settings| [it.client_tls.clone(), ClientTls::for_peers(&it.cluster.tls)];
     for (old, new) in tls(running).into_iter().zip(tls(next)) {
         // The check `certificate` covers the files that are in use.
         new.iter().filter(|_| new != old).try_for_each(check_tls)?;
     }
     let of_clients = next.client_tls.iter().flat_map(|it| &it.revoked);
-    for path in of_clients.chain(&extended.peer_tls.crl) {
+    for path in of_clients.chain(&next.peer_tls.crl) {
         let file = PemFile::read(path)?;
         for list in file.revocations()? {
             x509_parser::parse_x509_crl(&list).map_err(|_| file.wrong("not a revocation list"))?;
         }
     }
-    let logs = extended.logs.outputs.iter().filter_map(|it| match it {
+    let logs = next.logs.outputs.iter().filter_map(|it| match it {
         LogOutput::File(path) => Some(path),
         LogOutput::Stderr | LogOutput::Stdout => None,
     });
     // With rotation, a start creates a missing directory.
-    logs.filter(|it| extended.logs.rotation.is_none() || it.exists())
-        .chain(&extended.audit_log_file)
+    logs.filter(|it| next.logs.rotation.is_none() || it.exists())
+        .chain(&next.audit_log_file)
         .try_for_each(|it| check_writable(it))
 }
 
@@ -134,7 +127,7 @@ fn check_writable(file: &Path) -> Result<(), String> {
 }
 
 /// An edit after which the other members would not find this one, or not recognize it.
-fn change(first: &Options, next: &Options) -> Option<Obstacle> {
+fn change(first: &Settings, next: &Settings) -> Option<Obstacle> {
     let serves = |old: &SocketAddr| {
         let mut all = next.cluster.listen.iter().flat_map(|it| &it.addresses);
         all.any(|new| {
@@ -145,7 +138,7 @@ fn change(first: &Options, next: &Options) -> Option<Obstacle> {
     };
     let detail = if first.data_dir.canonicalize().ok() != next.data_dir.canonicalize().ok() {
         format!("the data directory would be {}", next.data_dir.display())
-    } else if next.extended().force_new_cluster && !first.extended().force_new_cluster {
+    } else if next.force_new_cluster && !first.force_new_cluster {
         "--force-new-cluster would make it leave this cluster".to_owned()
     } else if !first
         .cluster

@@ -40,7 +40,7 @@ fn only_doubtful_settings_are_reported_to_doctor() {
             line.split(' ').partition(|it| it.starts_with('-'));
         let variables = Vec::from_iter(variables.iter().filter_map(|it| it.split_once('=')));
         let options = options(&args, &variables);
-        let doubts = options.extended().doubts.concat();
+        let doubts = options.doubts.concat();
         assert_eq!(doubts.is_empty(), expected.is_empty(), "{line}: {doubts}");
         assert!(doubts.contains(expected), "{line}: {doubts}");
         assert!(options.warnings.concat().contains(&doubts), "{line}");
@@ -49,7 +49,7 @@ fn only_doubtful_settings_are_reported_to_doctor() {
 
 #[test]
 fn a_doubtful_limit_deletes_no_history() {
-    let settings = |flag| options(&[flag], &[]).settings(&Settings::default());
+    let settings = |flag| options(&[flag], &[]).history_limits(&store::Settings::default());
     assert!(settings("--history-age=72").history_age.as_secs() > 365 * 86_400);
     assert_eq!(
         settings("--history-age=86400").history_age.as_secs(),
@@ -62,7 +62,7 @@ fn a_doubtful_limit_deletes_no_history() {
 fn a_second_cluster_in_the_data_directory_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let flag = format!("--data-dir={}", directory.path().display());
-    let doubts = || options(&[&flag], &[]).extended().doubts.concat();
+    let doubts = || options(&[&flag], &[]).doubts.concat();
     std::fs::create_dir(directory.path().join("quorate")).unwrap();
     std::fs::write(directory.path().join("quorate/version"), "").unwrap();
     assert_eq!(doubts(), "");

@@ -6,7 +6,7 @@ use super::*;
 
 #[test]
 fn log_outputs_accept_etcds_values() {
-    let outputs = |args: &[&str]| options(args, &[]).extended().logs.outputs.clone();
+    let outputs = |args: &[&str]| options(args, &[]).logs.outputs.clone();
     let file = |path: &str| LogOutput::File(path.into());
     assert_eq!(outputs(&[]), [LogOutput::Stderr]);
     assert_eq!(
@@ -39,11 +39,11 @@ fn rotation_settings_are_read_only_if_rotation_is_on() {
         backups_max: None,
         compresses: true,
     };
-    assert_eq!(given.extended().logs.rotation, Some(expected));
+    assert_eq!(given.logs.rotation, Some(expected));
     assert!(given.warnings.is_empty(), "{:?}", given.warnings);
 
     let invalid = r#"--log-rotation-config-json={"maxsize":-1}"#;
-    assert_eq!(options(&[invalid], &[]).extended().logs.rotation, None);
+    assert_eq!(options(&[invalid], &[]).logs.rotation, None);
     check_refused(
         &["--enable-log-rotation", invalid],
         &format!("{invalid}: maxsize must be a whole number, 0 or more"),
@@ -86,11 +86,7 @@ fn the_corruption_flags_select_one_check() {
             at_startup,
             interval: seconds.map(Duration::from_secs),
         };
-        assert_eq!(
-            options(args, &[]).extended().hash_check,
-            expected,
-            "{args:?}"
-        );
+        assert_eq!(options(args, &[]).hash_check, expected, "{args:?}");
     }
     check_refused(
         &["--feature-gates=InitialCorruptCheck"],

@@ -8,7 +8,7 @@ use super::{check_refused, options};
 use crate::config::V3Options;
 
 fn v3(flags: &[&str]) -> V3Options {
-    options(flags, &[]).extended().v3.clone()
+    options(flags, &[]).v3.clone()
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn an_unusable_jwt_key_is_ignored_with_the_reason() {
     ] {
         let flag = format!("--auth-token=jwt,{}", given.replace("-key=", directory));
         let options = options(&[&flag], &[]);
-        assert_eq!(options.extended().v3.jwt_key, None, "{given}");
+        assert_eq!(options.v3.jwt_key, None, "{given}");
         let warnings = options.warnings.concat();
         assert!(warnings.contains(reason), "{given}: {warnings}");
     }

@@ -20,8 +20,9 @@ use super::members::with_cluster_id;
 use crate::auth::driver::proposed;
 use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX};
+pub use crate::compat::app_handlers::serve_auth as serve;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 
 const ALLOW_ONE: &str = "GET,PUT,DELETE";
 
@@ -43,7 +44,7 @@ impl Change {
 }
 
 /// Handles a request. `rest` is the path after `/v2/auth`.
-pub async fn serve<B>(app: &App, head: &Parts, rest: &[u8], body: B) -> Reply
+pub(crate) async fn handle<B>(member: &Member, head: &Parts, rest: &[u8], body: B) -> Reply
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
@@ -53,37 +54,37 @@ where
     let method = &head.method;
     let result = match names[..] {
         ["", "enable"] if !rest.ends_with('/') => match *method {
-            Method::GET => Ok(enabled(app)),
+            Method::GET => Ok(enabled(member)),
             Method::PUT | Method::DELETE => {
                 let enable = *method == Method::PUT;
-                serve_change(app, head, |auth| set_enabled(auth, enable)).await
+                serve_change(member, head, |auth| set_enabled(auth, enable)).await
             }
             _ => return reply::not_allowed(ALLOW_ONE),
         },
         ["", "users" | "roles"] if *method != Method::GET => return reply::not_allowed("GET"),
-        ["", "users"] => serve_read(app, head, |auth| Ok(users::all(auth))).await,
-        ["", "roles"] => serve_read(app, head, |auth| Ok(roles::all(auth))).await,
+        ["", "users"] => serve_read(member, head, |auth| Ok(users::all(auth))).await,
+        ["", "roles"] => serve_read(member, head, |auth| Ok(roles::all(auth))).await,
         ["", kind @ ("users" | "roles"), name] => match *method {
             Method::GET if kind == "users" => {
-                serve_read(app, head, |auth| users::one(auth, name)).await
+                serve_read(member, head, |auth| users::one(auth, name)).await
             }
-            Method::GET => serve_read(app, head, |auth| roles::one(auth, name)).await,
+            Method::GET => serve_read(member, head, |auth| roles::one(auth, name)).await,
             Method::DELETE if kind == "users" => {
-                serve_change(app, head, |auth| users::remove(auth, name)).await
+                serve_change(member, head, |auth| users::remove(auth, name)).await
             }
-            Method::DELETE => serve_change(app, head, |auth| roles::remove(auth, name)).await,
-            Method::PUT if kind == "users" => put_user(app, head, name, body).await,
-            Method::PUT => put_role(app, head, name, body).await,
+            Method::DELETE => serve_change(member, head, |auth| roles::remove(auth, name)).await,
+            Method::PUT if kind == "users" => put_user(member, head, name, body).await,
+            Method::PUT => put_role(member, head, name, body).await,
             _ => return reply::not_allowed(ALLOW_ONE),
         },
         ["", "users" | "roles", ..] => return Failure::bad("Invalid path").reply(),
         _ => return reply::not_found(),
     };
-    with_cluster_id(app, result)
+    with_cluster_id(member, result)
 }
 
-fn enabled(app: &App) -> Reply {
-    let enabled = app.node.auth().is_enabled();
+fn enabled(member: &Member) -> Reply {
+    let enabled = member.node.auth().is_enabled();
     reply::json(StatusCode::OK, format!("{{\"enabled\":{enabled}}}\n"))
 }
 
@@ -113,63 +114,63 @@ fn set_enabled(auth: &Auth, enable: bool) -> Result<Change, Failure> {
     Ok(Change::without_body(edits))
 }
 
-async fn put_user<B>(app: &App, head: &Parts, name: &str, body: B) -> Result<Reply, Failure>
+async fn put_user<B>(member: &Member, head: &Parts, name: &str, body: B) -> Result<Reply, Failure>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    app.admit_root(head).await?;
-    let mut request: users::RequestBody = read(app, head, body).await?;
+    member.admit_root(head).await?;
+    let mut request: users::RequestBody = read(member, head, body).await?;
     request.check(name)?;
     if !request.password.is_empty() {
-        let hash = app.passwords.hash(std::mem::take(&mut request.password));
+        let hash = member.passwords.hash(std::mem::take(&mut request.password));
         request.password = hash.await.map_err(|error| match error {
             PasswordError::Busy => Failure::busy(error.to_string()),
             PasswordError::Unfit => Failure::bad(error.to_string()),
         })?;
     }
-    serve_change(app, head, |auth| users::put(auth, &request)).await
+    serve_change(member, head, |auth| users::put(auth, &request)).await
 }
 
-async fn put_role<B>(app: &App, head: &Parts, name: &str, body: B) -> Result<Reply, Failure>
+async fn put_role<B>(member: &Member, head: &Parts, name: &str, body: B) -> Result<Reply, Failure>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    app.admit_root(head).await?;
-    let request: roles::RequestBody = read(app, head, body).await?;
+    member.admit_root(head).await?;
+    let request: roles::RequestBody = read(member, head, body).await?;
     request.check(name)?;
-    serve_change(app, head, |auth| roles::put(auth, &request)).await
+    serve_change(member, head, |auth| roles::put(auth, &request)).await
 }
 
 async fn serve_read(
-    app: &App,
+    member: &Member,
     head: &Parts,
     show: impl Fn(&Auth) -> Result<Vec<u8>, Failure>,
 ) -> Result<Reply, Failure> {
-    let permit = app.admit_root(head).await?;
+    let permit = member.admit_root(head).await?;
     Ok(reply::json(StatusCode::OK, show(permit.auth())?))
 }
 
 async fn serve_change(
-    app: &App,
+    member: &Member,
     head: &Parts,
     decide: impl Fn(&Auth) -> Result<Change, Failure>,
 ) -> Result<Reply, Failure> {
     // Changes to users and roles run one at a time. Only root may join that queue.
-    app.admit_root(head).await?;
-    let turn = app.node.auth_turn().await;
+    member.admit_root(head).await?;
+    let turn = member.node.auth_turn().await;
     let _turn = turn.map_err(|error| Failure::busy(format!("quorate: {error}")))?;
     let propose = |permit: Permit| {
         let change = decide(permit.auth());
         async move {
             let change = change?;
-            let result = app
+            let result = member
                 .node_for(&head.headers)
                 .propose(permit.edit(change.edits))
                 .await;
             Ok::<_, Failure>(result.map(|_| reply::json(change.status, change.document)))
         }
     };
-    let authorizer = app.authorizer(head);
+    let authorizer = member.authorizer(head);
     let result = authorizer.run(Need::Root, propose, proposed).await??;
     result.map_err(|error| {
         if matches!(error, RequestError::Busy | RequestError::DiskFull) {
@@ -182,14 +183,14 @@ async fn serve_change(
 
 /// Parses the first JSON document of a body, regardless of its content type. As in Go, field names
 /// are case-insensitive.
-async fn read<T, B>(app: &App, head: &Parts, body: B) -> Result<T, Failure>
+async fn read<T, B>(member: &Member, head: &Parts, body: B) -> Result<T, Failure>
 where
     T: DeserializeOwned,
     B: http_body::Body<Data = Bytes> + Unpin,
 {
     // A role may list thousands of paths.
     const BYTES_MAX: usize = 1 << 20;
-    let body = app.intake.read_document(head, body, BYTES_MAX).await;
+    let body = member.intake.read_document(head, body, BYTES_MAX).await;
     let body = body.map_err(|error| Failure::bad(error.to_string()))?;
     parse(&body).ok_or_else(|| Failure::bad("Invalid JSON in request body."))
 }

@@ -8,11 +8,11 @@ use quorate_core::{NodeId, RequestError};
 use quorate_runtime::Node;
 use tracing::warn;
 
-use super::list::{Member, document};
+use super::list::{self, document};
 use super::request::{Fields, parse_id, unknown};
 use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
-use crate::state::App;
+use crate::member::Member;
 use crate::v2::headers;
 
 const NO_QUORUM: &str = "this member cannot reach a quorum, so nothing was changed; restart the \
@@ -35,13 +35,13 @@ enum Action {
 
 /// Handles a POST, PUT or DELETE, with checks in etcd's order.
 pub(super) async fn serve(
-    app: &App,
+    member: &Member,
     head: &Parts,
     rest: &[u8],
     body: impl ByteBody,
 ) -> Result<Reply, Failure> {
-    app.admit_root(head).await?;
-    let fields = Fields::read(app, head, body);
+    member.admit_root(head).await?;
+    let fields = Fields::read(member, head, body);
     let action = match (&head.method, rest, rest.strip_suffix(b"/promote")) {
         (&Method::POST, _, Some(id)) => Action::Promote(parse_id(id)?),
         (&Method::POST, ..) => match rest.strip_suffix(b"/demote") {
@@ -64,23 +64,23 @@ pub(super) async fn serve(
     };
     // Unlike writes, these changes are not authorized again when they are applied. A lagging
     // member must not accept one under outdated users and roles.
-    match app.node.catch_up().await {
-        Ok(()) => app.admit_root(head).await?,
+    match member.node.catch_up().await {
+        Ok(()) => member.admit_root(head).await?,
         Err(RequestError::NotLeader { .. } | RequestError::Dropped) => {
             return Ok(refuse(&internal_error(), NO_QUORUM));
         }
         Err(error) => return Ok(action.error_reply(&error)),
     };
     if let Action::Demote(_) = action {
-        let obstacle = match app.node.diagnostics().await {
-            Ok(diagnostics) => app.process.health.demotion_obstacle(&diagnostics),
+        let obstacle = match member.node.diagnostics().await {
+            Ok(diagnostics) => member.monitoring.health.demotion_obstacle(&diagnostics),
             Err(error) => return Ok(action.error_reply(&error)),
         };
         if let Some(obstacle) = obstacle {
             return Err(Failure::new(StatusCode::CONFLICT, obstacle));
         }
     }
-    let result = action.perform(&app.node).await;
+    let result = action.perform(&member.node).await;
     Ok(result.unwrap_or_else(|error| action.error_reply(&error)))
 }
 
@@ -92,8 +92,8 @@ impl Action {
                 is_learner,
             } => {
                 let id = node.add_member(peer_urls.clone(), is_learner).await?;
-                let member = Member::unstarted(id, peer_urls.clone(), is_learner);
-                return Ok(document(StatusCode::CREATED, &member));
+                let added = list::Member::unstarted(id, peer_urls.clone(), is_learner);
+                return Ok(document(StatusCode::CREATED, &added));
             }
             // Skip an update that changes nothing, so that it succeeds even in cluster format 1,
             // which cannot update URLs.

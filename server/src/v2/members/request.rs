@@ -8,13 +8,13 @@ use serde_json::{Map, Value};
 
 use crate::http::body_reader::ByteBody;
 use crate::http::reply::Failure;
-use crate::state::App;
+use crate::member::Member;
 
 pub(super) struct Fields(Map<String, Value>);
 
 impl Fields {
     pub(super) async fn read(
-        app: &App,
+        member: &Member,
         head: &Parts,
         body: impl ByteBody,
     ) -> Result<Self, Failure> {
@@ -26,7 +26,7 @@ impl Fields {
             let text = format!("Bad Content-Type {kind}, accept application/json");
             return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
         }
-        Self::parse(&app.read_json(head, body).await?)
+        Self::parse(&member.read_json(head, body).await?)
     }
 
     fn parse(body: &[u8]) -> Result<Self, Failure> {

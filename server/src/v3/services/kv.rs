@@ -46,7 +46,7 @@ pub(crate) async fn run(call: &Call, request: Result<pb::request_op::Request>) -
 /// Runs a request on the member, and records it for the metrics and the audit log.
 pub(crate) async fn evaluate(call: &Call, request: pb::request_op::Request) -> Result<Evaluated> {
     let mut op = convert::op(request)?;
-    if call.app().local_reads == LocalReads::Never {
+    if call.member().local_reads == LocalReads::Never {
         make_linearizable(&mut op);
     }
     let (response, charge) = execute_charged(call, Request::Kv(op)).await?;

@@ -19,7 +19,7 @@ use tracing::warn;
 use crate::admission::Limit;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
-use crate::state::is_out_of_space;
+use crate::member::is_out_of_space;
 use crate::v3::call::{Ack, Call, Messages};
 use crate::v3::error::{etcd, from_request, invalid, precondition};
 use crate::v3::execute::execute;
@@ -197,10 +197,17 @@ pub(crate) async fn snapshot(
             call.record.refuse(Limit::Backups);
             return Err(from_request(RequestError::Busy));
         };
-        backup_stream::respond_as_etcd(call.app(), &call.head, &call.record, snapshot, age, permit)
-            .await
+        backup_stream::respond_as_etcd(
+            call.member(),
+            &call.head,
+            &call.record,
+            snapshot,
+            age,
+            permit,
+        )
+        .await
     } else {
-        backup_stream::respond(call.app(), &call.head, Some(&call.record), snapshot, age).await
+        backup_stream::respond(call.member(), &call.head, Some(&call.record), snapshot, age).await
     };
     let reply = reply.ok_or_else(|| from_request(RequestError::Busy))?;
     let chunks = reply.into_body().into_data_stream();

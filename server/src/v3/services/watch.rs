@@ -270,7 +270,7 @@ impl Session {
             CancelReason::Compacted(revision) => {
                 response.compact_revision = revision;
                 if (1..revision).contains(&self.start_revision) {
-                    let stuck = &self.call.api.app.process.health.stuck_watches;
+                    let stuck = &self.call.api.member.monitoring.health.stuck_watches;
                     let start = format!("revision {}", self.start_revision);
                     stuck.record_watch(&self.call.record, &start);
                 }

@@ -48,7 +48,7 @@ pub(crate) async fn encode(
         event
     };
     let limit = if options.fragment {
-        call.app().value_bytes_max
+        call.member().value_bytes_max
     } else {
         usize::MAX
     };

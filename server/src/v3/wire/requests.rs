@@ -60,7 +60,7 @@ pub(crate) async fn read_one(call: &Call, body: &mut Incoming) -> Result<Bytes> 
     if message.len() > limit {
         return Err(error::oversized(Some(message.len()), limit));
     }
-    let bytes_max = call.app().value_bytes_max;
+    let bytes_max = call.member().value_bytes_max;
     if message.len() > INLINE_BYTES_MAX && call.method().has(SHORT)
         || message.len() > bytes_max && message.len() > bytes_max + import::extra_bytes(call)
     {

@@ -92,7 +92,7 @@ pub(crate) async fn authenticate(
             return Err(Status::unknown(NO_PASSWORD_USER));
         }
         let (name, password) = (&request.name, request.password.as_bytes());
-        let check = (call.app().passwords).check_for(Some(&call.record), name, password, hash);
+        let check = (call.member().passwords).check_for(Some(&call.record), name, password, hash);
         if !check.await.map_err(from_password)? {
             return Err(invalid(WRONG_PASSWORD));
         }

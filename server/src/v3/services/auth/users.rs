@@ -145,7 +145,7 @@ async fn hash(call: &Call, plain: &str, hashed: &str) -> Result<String> {
     // Hashing is expensive, so authorize first.
     call.caller.authorize_root(&call.node).await?;
     if !plain.is_empty() || hashed.is_empty() {
-        let hashing = call.app().passwords.hash(plain.to_owned());
+        let hashing = call.member().passwords.hash(plain.to_owned());
         return hashing.await.map_err(from_password);
     }
     match STANDARD.decode(hashed).map(String::from_utf8) {

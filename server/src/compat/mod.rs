@@ -1,4 +1,7 @@
-//! Module paths and type names of earlier releases, re-exported so that existing programs compile.
+//! Types, module paths and names of earlier releases, kept so that existing programs compile.
+
+pub(crate) mod app_handlers;
+pub(crate) mod app_state;
 
 #[doc(hidden)]
 pub use quorate_backup as backup;
@@ -48,8 +51,8 @@ pub(crate) mod authorization {
 
 #[doc(hidden)]
 pub mod app {
+    pub use super::app_state::App;
     pub use crate::config::BODY_BYTES_MAX;
-    pub use crate::state::App;
 }
 
 #[doc(hidden)]

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue};
 use quorate_core::session::Need;
-use quorate_core::store::{Access, NodeKinds};
 use quorate_runtime::{Diagnostics, Node};
 
 use crate::admission::Record;
@@ -17,7 +16,7 @@ use crate::auth::owner;
 use crate::auth::passwords::Passwords;
 use crate::auth::token::TokenLifetimes;
 use crate::calendar::Calendar;
-use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX, LocalReads, Options};
+use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX, LocalReads, Settings};
 use crate::http::access::AccessPolicy;
 use crate::http::body_reader::{BodyReader, ByteBody, SMALL_DOCUMENT_BYTES_MAX};
 use crate::http::client_library::v2_failover;
@@ -25,69 +24,77 @@ use crate::http::grpc_metadata::Metadata;
 use crate::http::reply::Failure;
 use crate::telemetry;
 use crate::telemetry::counters::Counters;
+use crate::telemetry::health_inputs::HealthInputs;
 use crate::telemetry::logging::LogLevel;
+use crate::telemetry::monitoring::Monitoring;
 use crate::telemetry::process::ProcessMetrics;
 use crate::telemetry::timing::SlowRequests;
 
 /// State shared by the request handlers of one member.
 #[derive(Debug)]
-pub struct App {
+pub(crate) struct Member {
     /// The handle to the member.
-    pub node: Node,
+    pub(crate) node: Node,
     /// The member's name.
-    pub name: String,
+    pub(crate) name: String,
     /// Enforces `--cors` and `--host-whitelist`.
-    pub gatekeeper: AccessPolicy,
+    pub(crate) gatekeeper: AccessPolicy,
     /// The cluster ID, as a header value.
-    pub cluster_id: HeaderValue,
+    pub(crate) cluster_id: HeaderValue,
     /// Whether `quorum=false` is honored.
-    pub local_reads: LocalReads,
+    pub(crate) local_reads: LocalReads,
     /// The size limit for a written value.
-    pub value_bytes_max: usize,
+    pub(crate) value_bytes_max: usize,
     /// Reads request bodies.
-    pub intake: BodyReader,
+    pub(crate) intake: BodyReader,
     /// Converts cluster time to dates.
-    pub calendar: Arc<Calendar>,
+    pub(crate) calendar: Arc<Calendar>,
     /// Request and watch counters.
-    pub counts: Counters,
+    pub(crate) counts: Counters,
     /// Process metrics.
-    pub process: Arc<ProcessMetrics>,
+    pub(crate) process: Arc<ProcessMetrics>,
+    /// The state of the health checks and of `top`.
+    pub(crate) monitoring: Arc<Monitoring>,
     /// Logs slow requests.
-    pub slow: SlowRequests,
+    pub(crate) slow: SlowRequests,
     /// When the server started.
-    pub started: SystemTime,
+    pub(crate) started: SystemTime,
     /// Changes the log level.
-    pub log_level: LogLevel,
+    pub(crate) log_level: LogLevel,
     /// Verifies passwords.
-    pub passwords: Passwords,
+    pub(crate) passwords: Passwords,
 }
 
-impl App {
+impl Member {
     /// Creates the state for serving `node`, and registers the server's metrics.
-    #[must_use]
-    pub fn new(node: Node, options: &Options, log_level: LogLevel) -> Self {
+    pub(crate) fn new(
+        node: Node,
+        settings: &Settings,
+        log_level: LogLevel,
+        health: HealthInputs,
+    ) -> Self {
         let cluster_id = format!("{:x}", node.cluster_id());
-        let data_dir = options.data_dir.clone();
-        let (counts, process) = telemetry::register(&node, options.extensive_metrics, data_dir);
-        telemetry::certificates::register(&node, options);
-        process.health.load(&node, options);
+        let data_dir = settings.data_dir.clone();
+        let (counts, process) = telemetry::register(&node, settings.extensive_metrics, data_dir);
+        telemetry::certificates::register(&node, settings);
         let intake = BodyReader::new(BODY_BYTES_MAX, BODIES_BYTES_MAX);
         node.metrics()
             .register(|registry| intake.streamer.register(registry));
-        let v3 = &options.extended().v3;
+        let v3 = &settings.v3;
         let jwts = JwtVerifier::new(v3, node.cluster_id());
         Self {
-            gatekeeper: AccessPolicy::new(options.cors.clone(), options.host_whitelist.clone()),
-            name: options.cluster.name.clone(),
+            gatekeeper: AccessPolicy::new(settings.cors.clone(), settings.host_whitelist.clone()),
+            name: settings.cluster.name.clone(),
             cluster_id: HeaderValue::try_from(cluster_id).expect("hexadecimal digits"),
             node,
-            local_reads: options.local_reads,
-            value_bytes_max: options.value_bytes_max,
+            local_reads: settings.local_reads,
+            value_bytes_max: settings.value_bytes_max,
             intake,
             calendar: Arc::default(),
             counts,
             process,
-            slow: SlowRequests::new(options.slow_requests),
+            monitoring: Monitoring::new(health),
+            slow: SlowRequests::new(settings.slow_requests),
             started: SystemTime::now(),
             log_level,
             passwords: Passwords::new(
@@ -120,26 +127,9 @@ impl App {
         }
     }
 
-    /// Authorizes an access to a key.
-    pub async fn admit(&self, head: &Parts, access: Access<'_>) -> Result<Permit, Denied> {
-        let need = Need::Kinds(access, NodeKinds::ALL);
-        self.authorizer(head).admit(need).await
-    }
-
     /// Authorizes a request that needs the root role.
-    pub async fn admit_root(&self, head: &Parts) -> Result<Permit, Denied> {
+    pub(crate) async fn admit_root(&self, head: &Parts) -> Result<Permit, Denied> {
         self.authorizer(head).admit(Need::Root).await
-    }
-
-    /// Authorizes a completed read again if users or roles changed after `permit` was granted, so
-    /// that the response reveals nothing that the user may no longer read.
-    pub async fn confirm(
-        &self,
-        head: &Parts,
-        access: Access<'_>,
-        permit: Permit,
-    ) -> Result<(), Denied> {
-        self.authorizer(head).confirm(access, permit).await
     }
 
     pub(crate) const fn authorizer<'a>(&'a self, head: &'a Parts) -> Authorizer<'a> {

@@ -1,20 +1,25 @@
 //! The validated configuration of a member or proxy.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_core::store::Settings;
+use quorate_core::membership::ClusterFormat;
+use quorate_core::store::{self, backup::INDEX_MAX};
+use quorate_runtime::PeerTlsOptions;
+use rustls::SupportedProtocolVersion;
 
-use super::UsageError;
 use super::access::{Hosts, Origins};
 use super::cluster::Cluster;
-use super::extended::Extended;
+use super::data_dir::{self, Bypassed, EtcdData};
 use super::flags::Flags;
 use super::proxy::ProxyOptions;
+use super::sources::Sources;
 use super::tls::ClientTls;
 use super::urls::{Listen, client_urls, listens, unreachable};
+use super::v3::{Http2Options, V3Options};
 use super::warnings::Warnings;
-use super::{data_dir, values};
+use super::{HashCheckOptions, LogOptions, TraceOptions, UsageError, memory, shared, tls, values};
 
 /// The size limit for a request body. An event can hold two values of this size, and the frame
 /// limits for peers and snapshots allow for that.
@@ -32,71 +37,122 @@ const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// A larger reserve could also take too long to fill at startup.
 const RESERVE_BYTES_MAX: u64 = 64 << 30;
 
+/// The limit for `--bump-revision`, which leaves half of the index range for later writes.
+const BUMP_MAX: u64 = INDEX_MAX / 2;
+
 /// More threads would only add contention.
 const WORKER_THREADS_MAX: u64 = 1024;
 
 /// The validated configuration of a member or proxy.
-#[derive(Clone, Debug)]
-pub struct Options {
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Settings {
     /// The bootstrap and peer configuration.
-    pub cluster: Cluster,
+    pub(crate) cluster: Cluster,
     /// The proxy configuration.
-    pub proxy: ProxyOptions,
+    pub(crate) proxy: ProxyOptions,
     /// The data directory.
-    pub data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
     /// The client listeners.
-    pub listen: Vec<Listen>,
+    pub(crate) listen: Vec<Listen>,
     /// Additional listeners for metrics.
-    pub listen_metrics: Vec<Listen>,
+    pub(crate) listen_metrics: Vec<Listen>,
     /// The origins whose web pages may read responses.
-    pub cors: Origins,
+    pub(crate) cors: Origins,
     /// The host names accepted in requests without TLS.
-    pub host_whitelist: Hosts,
+    pub(crate) host_whitelist: Hosts,
     /// The client URLs that this member advertises. If a program leaves none, the member
     /// advertises the bound address of its first TCP listener.
-    pub advertise_client_urls: Vec<String>,
+    pub(crate) advertise_client_urls: Vec<String>,
     /// The TLS configuration for `https` listeners, if there are any.
-    pub client_tls: Option<ClientTls>,
+    pub(crate) client_tls: Option<ClientTls>,
     /// The time between the leader's heartbeats.
-    pub heartbeat_interval: Duration,
+    pub(crate) heartbeat_interval: Duration,
     /// How long a follower waits for the leader before it starts an election.
-    pub election_timeout: Duration,
+    pub(crate) election_timeout: Duration,
     /// The largest value, in bytes.
-    pub value_bytes_max: usize,
+    pub(crate) value_bytes_max: usize,
     /// How long events stay in history. This and the next two limits are cluster-wide, and `None`
     /// keeps the cluster's current value.
-    pub history_age: Option<Duration>,
+    pub(crate) history_age: Option<Duration>,
     /// How many bytes of history are kept.
-    pub history_bytes: Option<u64>,
+    pub(crate) history_bytes: Option<u64>,
     /// How many events are kept; 0 means no limit.
-    pub history_events: Option<u64>,
+    pub(crate) history_events: Option<u64>,
     /// Whether `quorum=false` is honored.
-    pub local_reads: LocalReads,
+    pub(crate) local_reads: LocalReads,
     /// The amount of new log, in bytes, that triggers a checkpoint.
-    pub checkpoint_bytes: usize,
+    pub(crate) checkpoint_bytes: usize,
     /// Bytes of log kept in memory for lagging followers.
-    pub log_bytes_max: usize,
+    pub(crate) log_bytes_max: usize,
     /// How old a change may get before it triggers a checkpoint.
-    pub checkpoint_interval: Duration,
+    pub(crate) checkpoint_interval: Duration,
     /// The size of a WAL segment.
-    pub segment_bytes: u64,
+    pub(crate) segment_bytes: u64,
     /// Disk space reserved for use when the disk is full.
-    pub reserve_bytes: u64,
+    pub(crate) reserve_bytes: u64,
     /// The limit on concurrent client connections.
-    pub connections_max: usize,
+    pub(crate) connections_max: usize,
     /// Threads that serve clients; 0 chooses by the number of cores.
-    pub worker_threads: usize,
+    pub(crate) worker_threads: usize,
     /// Whether `/metrics` includes the optional, more detailed metrics.
-    pub extensive_metrics: bool,
+    pub(crate) extensive_metrics: bool,
     /// Requests slower than this are logged; 0 disables that.
-    pub slow_requests: Duration,
+    pub(crate) slow_requests: Duration,
     /// The log level, as a `tracing` filter.
-    pub log_level: &'static str,
+    pub(crate) log_level: &'static str,
     /// The log format.
-    pub log_format: LogFormat,
+    pub(crate) log_format: LogFormat,
     /// Configuration warnings, to be logged once logging is set up.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+    /// Whether this member keeps its data but becomes the only member of a new cluster.
+    pub(crate) force_new_cluster: bool,
+    pub(crate) replaces_cluster: Option<u64>,
+    pub(crate) bump_revision: Option<u64>,
+    /// The highest cluster format that this member agrees to activate.
+    pub(crate) cluster_format: ClusterFormat,
+    /// Further restrictions and certificates for peer TLS.
+    pub(crate) peer_tls: PeerTlsOptions,
+    /// The TLS versions for TCP listeners and for a proxy's connections.
+    pub(crate) tls_versions: Vec<&'static SupportedProtocolVersion>,
+    pub(super) bypassed: Vec<Bypassed>,
+    pub(crate) etcd_data: EtcdData,
+    pub(crate) handles_sighup: bool,
+    /// The quota for live data in bytes, unless it is disabled.
+    pub(crate) quota_bytes: Option<u64>,
+    /// Whether no flag has set the quota, in which case the data on disk may raise it at startup.
+    pub(crate) has_default_quota: bool,
+    /// The memory budget for all clients.
+    pub(crate) client_memory_bytes: usize,
+    /// Whether the v2 API is served.
+    pub(crate) enable_v2: bool,
+    /// Whether the web console is served.
+    pub(crate) enable_ui: bool,
+    /// Whether `https` client URLs also serve HTTP/3.
+    pub(crate) http3: bool,
+    /// The file that records every write, if any.
+    pub(crate) audit_log_file: Option<PathBuf>,
+    pub(crate) backup_log_bytes: u64,
+    pub(crate) leader_priority: u16,
+    pub(crate) wal_dir: Option<PathBuf>,
+    /// Whether checkpoints grow with the store, because no flag has fixed their size.
+    pub(crate) scales_checkpoints: bool,
+    /// Whether a flag has fixed the log for lagging followers, whatever the memory.
+    pub(crate) has_fixed_log: bool,
+    pub(crate) logs: LogOptions,
+    /// `None` if tracing is off.
+    pub(crate) trace: Option<TraceOptions>,
+    pub(crate) hash_check: HashCheckOptions,
+    pub(crate) http2: Http2Options,
+    pub(crate) doubts: Vec<String>,
+    pub(crate) shared_settings: BTreeMap<String, String>,
+    /// `None` if the configuration came from a pipe, which cannot be read again.
+    pub(crate) sources: Option<Sources>,
+    /// Settings of the v3 API.
+    pub(crate) v3: V3Options,
 }
+
+// Not derived, because rustls 0.23 implements only `PartialEq` for a cipher suite.
+impl Eq for Settings {}
 
 /// `--local-reads`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,32 +174,19 @@ pub enum LogFormat {
     Json,
 }
 
-impl Options {
+impl Settings {
     pub(crate) fn peer_trust(&self) -> quorate_client::Trust {
-        let (mut pair, mut trusted_ca) = (self.extended().peer_tls.client_pair.clone(), None);
+        let (mut pair, mut trusted_ca) = (self.peer_tls.client_pair.clone(), None);
         if let Some(tls) = ClientTls::for_peers(&self.cluster.tls) {
             (pair, trusted_ca) = (pair.or(tls.pair), tls.trusted_ca);
         }
         quorate_client::Trust { pair, trusted_ca }
     }
 
-    /// The settings that have no field of their own here.
-    #[must_use]
-    pub const fn extended(&self) -> &Extended {
-        &self.cluster.extended
-    }
-
-    /// Leaves SIGHUP to the embedding program. Changed certificates are still reloaded.
-    #[doc(hidden)]
-    pub const fn ignore_sighup(&mut self) {
-        self.cluster.extended.handles_sighup = false;
-    }
-
     /// Applies the flags to the cluster-wide settings `known`. Unset flags keep the current value,
     /// so that this member does not undo another member's flags.
-    #[must_use]
-    pub fn settings(&self, known: &Settings) -> Settings {
-        Settings {
+    pub(crate) fn history_limits(&self, known: &store::Settings) -> store::Settings {
+        store::Settings {
             history_age: self.history_age.unwrap_or(known.history_age),
             history_bytes: self.history_bytes.unwrap_or(known.history_bytes),
             history_events: self.history_events.unwrap_or(known.history_events),
@@ -152,11 +195,20 @@ impl Options {
     }
 
     pub(crate) fn check_data_dir(&self) -> Result<(), UsageError> {
-        data_dir::check(&self.data_dir, &self.extended().bypassed)
+        data_dir::check(&self.data_dir, &self.bypassed)
     }
 
     pub(super) fn check(flags: &Flags, warnings: &mut Warnings) -> Result<Self, UsageError> {
         let cluster = Cluster::check(flags, warnings)?;
+        let formats = [1, 2, 3, 4, 5].map(ClusterFormat);
+        let cluster_format = flags.one_of("cluster-format", formats);
+        if cluster_format < ClusterFormat::V3 && !flags.is_on("enable-v2") {
+            return Err(UsageError::new(
+                "--enable-v2=false leaves no API, because v3 needs --cluster-format 3",
+            ));
+        }
+        let client_memory_bytes = flags.read("client-memory-bytes", memory::client_bytes)?;
+        let quota = flags.read("quota-backend-bytes", values::quota)?;
         let (heartbeat_interval, election_timeout) = timing(flags)?;
         let listen = client_urls("listen-client-urls", flags.text("listen-client-urls"))?;
         let mut listen = listens("listen-client-urls", listen)?;
@@ -191,7 +243,7 @@ impl Options {
             &advertise_client_urls,
             warnings,
         )?;
-        super::tls::check_http3(flags, &listen)?;
+        tls::check_http3(flags, &listen)?;
         let checkpoint_interval = flags.read("checkpoint-interval", values::duration)?;
         if checkpoint_interval.is_zero() {
             return Err(UsageError::new("--checkpoint-interval must be above 0"));
@@ -207,6 +259,42 @@ impl Options {
         let segments = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
         let (any, nonzero) = (0..=u64::MAX, 1..=u64::MAX);
         Ok(Self {
+            force_new_cluster: flags.is_on("force-new-cluster")
+                || flags.is_given("force-new-cluster-on")
+                    && flags.text("force-new-cluster-on") == flags.text("name"),
+            replaces_cluster: flags.read_given("replaces-cluster", values::cluster_id)?,
+            bump_revision: (flags.is_given("bump-revision"))
+                .then(|| flags.number("bump-revision", values::count, 0..=BUMP_MAX))
+                .transpose()?,
+            cluster_format,
+            peer_tls: tls::peer_options(flags)?,
+            tls_versions: tls::versions(flags)?,
+            bypassed: data_dir::bypassed(flags),
+            etcd_data: EtcdData::new(flags, warnings),
+            handles_sighup: true,
+            quota_bytes: match quota {
+                Some(0) => Some(memory::default_quota(client_memory_bytes as u64)),
+                quota => quota,
+            },
+            has_default_quota: quota == Some(0),
+            client_memory_bytes,
+            scales_checkpoints: !flags.is_given("checkpoint-bytes"),
+            has_fixed_log: flags.is_given("log-retention-bytes"),
+            enable_v2: flags.is_on("enable-v2"),
+            enable_ui: flags.is_on("enable-ui"),
+            http3: flags.is_on("http3"),
+            audit_log_file: flags.path("audit-log-file"),
+            wal_dir: flags.path("wal-dir"),
+            backup_log_bytes: flags.read("backup-log-bytes", values::bytes)?,
+            leader_priority: flags.number("leader-priority", values::count, 0..=u16::MAX.into())?,
+            logs: LogOptions::check(flags, warnings)?,
+            trace: TraceOptions::check(flags, warnings),
+            hash_check: HashCheckOptions::check(flags, warnings)?,
+            http2: Http2Options::check(flags)?,
+            doubts: Vec::new(),
+            shared_settings: shared::settings(flags),
+            sources: None,
+            v3: V3Options::check(flags, warnings)?,
             data_dir: data_dir::resolve(flags, &cluster.name),
             cluster,
             proxy: ProxyOptions::check(flags, warnings)?,
