@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Writes data directory fixtures with a released quorate binary.
 
-usage: generate.py PROGRAM RELEASE [--purge | --lost-slice]
+usage: generate.py PROGRAM RELEASE [--purge | --lost-slice | --emergency]
 
 Creates RELEASE-stopped.tar.gz (after SIGTERM) and RELEASE-killed.tar.gz (after SIGKILL) next to
 this script. Each holds `data/`, and `responses.json` with requests and that release's responses.
@@ -9,6 +9,9 @@ server/tests/it/released_data.rs replays them against the current server. With -
 cluster starts with a purge, which activates cluster format 4. With --lost-slice, a value of the
 open history slice is corrupt, so the member closes that slice early. For an earlier format, set
 QUORATE_CLUSTER_FORMAT, and add the format to RELEASE.
+
+With --emergency, it creates only RELEASE-emergency.tar.gz: a directory of `quoratectl init`, whose
+member b was demoted and has then replaced the cluster. Its keys protect nothing.
 """
 
 import contextlib
@@ -22,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
-from launcher import Server, b64, eventually, free_url
+from launcher import Process, Server, b64, eventually, free_url, run
 
 Exchange = dict[str, Any]
 
@@ -161,10 +164,38 @@ def generate(program: str, archive: Path, stop: signal.Signals, flags: list[str]
                 tar.add(path, path.name)
 
 
+def generate_emergency(program: Path, archive: Path) -> None:
+    def ctl(line: str, succeeds: bool | None = True) -> str:
+        return run("sh", "-c", f". cluster/root/env; {program}ctl {line}", succeeds=succeeds).stdout
+
+    def start(name: str) -> Process:
+        flags = ["--config-file=quorate.yaml", "--wal-segment-bytes=1MiB", "--disk-reserve-bytes=0"]
+        return Process("env", "-C", f"cluster/{name}", program, *flags)
+
+    with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
+        run(f"{program}ctl", "init", "cluster", "a=127.0.5.1:5379", "b=127.0.5.2:5379")
+        with start("a") as a, start("b") as b:
+            eventually("a write", lambda: ctl("put /kept yes", succeeds=None))
+            cluster_id = json.loads(ctl("get /kept -w json"))["header"]["cluster_id"]
+            ctl("member demote b")
+            events = list(Path("cluster").glob("*/*/events"))
+            eventually("the event", lambda: all("(learner)" in it.read_text() for it in events))
+            b.stop(signal.SIGTERM)
+            b.start("--force-new-cluster", f"--replaces-cluster={cluster_id:x}")
+            eventually("the notice", lambda: not a.is_running())
+            b.stop(signal.SIGTERM)
+        with tarfile.open(archive, "w:gz") as tar:
+            tar.add("cluster")
+
+
 def main() -> None:
-    if len(sys.argv) < 3 or sys.argv[3:] not in ([], ["--purge"], ["--lost-slice"]):
+    if len(sys.argv) < 3 or sys.argv[3:] not in ([], ["--purge"], ["--lost-slice"], ["--emergency"]):
         sys.exit(__doc__)
     program, release, *flags = sys.argv[1:]
+    if "--emergency" in flags:
+        archive = Path(__file__).resolve().with_name(f"{release}-emergency.tar.gz")
+        generate_emergency(Path(program).resolve(), archive)
+        return
     for name, stop in [("stopped", signal.SIGTERM), ("killed", signal.SIGKILL)]:
         archive = Path(__file__).with_name(f"{release}-{name}.tar.gz")
         generate(program, archive, stop, flags)

@@ -11,9 +11,10 @@ use quorate_harness::Signal;
 use serde_json::Value;
 
 use crate::support::client::Client;
+use crate::support::ctl::Ctl;
 use crate::support::files::unpack;
 use crate::support::harness::Scratch;
-use crate::support::process::Process;
+use crate::support::process::{Process, check_refused};
 use crate::support::wait::eventually;
 use crate::support::{errors, v3};
 
@@ -30,6 +31,33 @@ async fn opens_the_killed_directories_of_every_release() {
     check_every_release("killed").await;
 }
 
+/// The archive has the directory of `init`. In it, b was demoted and has then replaced the cluster.
+#[tokio::test]
+async fn opens_what_an_emergency_has_left_in_0_5_0() {
+    let (scratch, ctl) = (Scratch::new(), Ctl(String::new()));
+    unpack("eb0e7c5b-emergency.tar.gz", &scratch.join(""));
+    let [root, replaced, forced] =
+        ["", "a/a.quorate", "b/b.quorate"].map(|it| scratch.join("cluster").join(it));
+    let renewed = ctl.ok(&format!("cert renew {}", root.display())).await;
+    assert!(renewed.contains("a, b, root"), "{renewed}");
+
+    check_refused(&replaced, &[], &["started by \"b\", has replaced"]);
+    fs::remove_file(replaced.join("replaced")).expect("a file");
+    for directory in [replaced, forced] {
+        let server = Process::start(&directory, &[]);
+        let mut client = Client::connect(server.address).await;
+        assert_eq!(client.get("/v2/keys/kept").await.field("value"), "yes");
+        let has_learner = client
+            .get("/v2/members")
+            .await
+            .body
+            .contains("\"isLearner\":true");
+        assert_eq!(has_learner, directory.ends_with("a.quorate"));
+        let events = client.get("/admin/events").await.body;
+        assert!(events.contains("(learner)"), "{events}");
+    }
+}
+
 /// Releases are named by their commits, which docs/releases.md lists. The directories of b0e18c17
 /// have been through a purge.
 async fn check_every_release(ending: &str) {
@@ -42,6 +70,7 @@ async fn check_every_release(ending: &str) {
         "5c324b6d",
         "9cb0e16a",
         "9cb0e16a-lost-slice",
+        "eb0e7c5b",
     ];
     for release in releases {
         let archive = format!("{release}-{ending}.tar.gz");
