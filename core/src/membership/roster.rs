@@ -210,12 +210,16 @@ impl Roster {
                 .retain(|entry| entry.node() != Some(node) || entry.id == Some(id));
             let is_initial = |it: &&mut RosterEntry| it.id.is_none() && it.name == member.name;
             if let Some(entry) = self.entries.iter_mut().find(|it| it.id == Some(id)) {
-                // The URLs from `--initial-cluster` stay until the membership changes them.
+                // The URLs from `--initial-cluster` stay until the membership changes.
                 if self.listed.get(&node) != Some(member) {
                     entry.urls.clone_from(&member.peer_urls);
                 }
             } else if let Some(entry) = self.entries.iter_mut().find(is_initial) {
                 entry.id = Some(id);
+                // A member that has moved completes a bootstrap by dialing, although the others'
+                // flags have its old address. Theirs remain as a fallback, for a forwarded port.
+                entry.urls.retain(|url| !member.peer_urls.contains(url));
+                entry.urls.splice(..0, member.peer_urls.iter().cloned());
             } else {
                 self.add(&member.name, &member.peer_urls).id = Some(id);
             }

@@ -245,7 +245,7 @@ fn a_removal_is_reported_once_it_is_committed() {
 }
 
 #[test]
-fn an_initial_member_keeps_its_entry_and_urls_until_the_membership_changes_them() {
+fn an_initial_member_is_dialed_at_its_own_urls_before_those_of_the_flags() {
     let flag_urls = vec!["http://flag:2380".to_owned()];
     let initial = BTreeMap::from([("m2".into(), flag_urls.clone())]);
     let mut roster = Roster::new(member(1), TOKEN.into(), &initial, Roster::PEERS_MAX);
@@ -253,7 +253,8 @@ fn an_initial_member_keeps_its_entry_and_urls_until_the_membership_changes_them(
     roster.initialize(&record(), node(1), &directory.peers);
     roster.update(&directory);
     let entry = roster.entry(m2).unwrap();
-    assert_eq!((entry.node(), &entry.urls), (Some(node(2)), &flag_urls));
+    let urls = [peer_urls(2), flag_urls].concat();
+    assert_eq!((entry.node(), &entry.urls), (Some(node(2)), &urls));
     assert_eq!(roster.secret(), Some(SECRET));
 
     directory.peers.get_mut(&node(2)).unwrap().peer_urls = peer_urls(9);
