@@ -54,6 +54,12 @@ pub(super) fn of(mut status: MemberStatus) -> MemberStatus {
         leader_silence_seconds: status.leader_silence_seconds,
         old_cluster_runs: status.old_cluster_runs,
         forced_from: status.forced_from,
+        unlisted_peer_urls: Vec::from_iter(
+            status
+                .unlisted_peer_urls
+                .first()
+                .map(|_| "another address".to_owned()),
+        ),
         limits: status.limits,
         peers: status.peers.into_iter().map(link).collect(),
         misplaced_log: status.misplaced_log.map(|_| misplaced),

@@ -148,6 +148,9 @@ pub struct MemberStatus {
     pub(crate) leader_silence_seconds: Option<u64>,
     /// Whether a member of the cluster in `forced_from` has just dialed it. `None` before 0.5.0.
     pub(crate) old_cluster_runs: Option<bool>,
+    /// Its `--listen-peer-urls`, if the membership lists it elsewhere: it has moved, or is behind NAT.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unlisted_peer_urls: Vec<String>,
     /// The roles in its applied membership. `None` before 0.5.0.
     pub roles: Option<Roles>,
 }
@@ -257,6 +260,7 @@ pub(super) async fn describe(
             .map(|it| it.kind.as_str().to_owned()),
         redial_error: peer.redial_error.as_ref().map(ToString::to_string),
     });
+    let listed = diagnostics.membership.members().get(&raft.id);
     let hashes = diagnostics.recent_hashes.iter();
     let (format, now) = (diagnostics.membership.format(), Instant::now());
     member.process.set_disk_free(disk.available_bytes);
@@ -311,6 +315,8 @@ pub(super) async fn describe(
             .unwrap_or_default(),
         leader_silence_seconds: diagnostics.leader_silence.map(|it| it.as_secs()),
         old_cluster_runs: Some(diagnostics.is_predecessor_dialing),
+        unlisted_peer_urls: listed
+            .map_or_else(Vec::new, |it| inputs.unlisted_peer_urls(&it.peer_urls)),
         roles: Some(roles(member, view, diagnostics)),
         load: None,
         limits,

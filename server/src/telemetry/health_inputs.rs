@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_core::replica::Impairment;
 use quorate_runtime::{BackupKind, Diagnostics, Node, PeerTls, View, forced_from};
+use quorate_util::addresses::listens_at;
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
@@ -30,6 +31,8 @@ pub(crate) struct HealthInputs {
     pub(crate) requires_certificates: bool,
     pub(crate) has_peer_certificates: bool,
     is_in_statefulset: bool,
+    peer_listen: Vec<Listen>,
+    advertised_peer_urls: Vec<String>,
     /// A timeline with writes that this cluster lacks. The backup sets it through `PUT /admin/log`.
     pub(crate) lost_timeline: Mutex<Option<String>>,
     /// If `--force-new-cluster` created this cluster: the ID of the cluster that it replaced, and
@@ -97,6 +100,8 @@ impl HealthInputs {
             requires_certificates: has_ca && settings.listen.iter().all(Listen::is_https),
             has_peer_certificates: settings.cluster.tls != PeerTls::SelfMade,
             is_in_statefulset: settings.cluster.statefulset.is_some(),
+            peer_listen: settings.cluster.listen.clone(),
+            advertised_peer_urls: settings.cluster.peer_urls.clone(),
             forced_from: forced_from(&settings.data_dir),
             doubts: settings.doubts.clone(),
             token_key: Some(key.unwrap_or_else(|| "none".to_owned())),
@@ -108,6 +113,22 @@ impl HealthInputs {
             node.set_backup_age(BackupKind::Snapshot, Some(age));
         }
         inputs
+    }
+
+    /// The URLs on which this member listens for peers, if none of the `listed` ones leads there.
+    pub(crate) fn unlisted_peer_urls(&self, listed: &[String]) -> Vec<String> {
+        let addresses = Vec::from_iter(self.peer_listen.iter().flat_map(|it| it.addresses.clone()));
+        let own = Vec::from_iter(self.peer_listen.iter().map(|it| it.url.clone()));
+        let leads_here = |url: &String| match url.rsplit('/').next().map(str::parse) {
+            Some(Ok(address)) => listens_at(&addresses, address),
+            // A status must not wait for DNS, so a host name counts if the flags have it.
+            Some(Err(_)) | None => own.contains(url) || self.advertised_peer_urls.contains(url),
+        };
+        if listed.iter().any(leads_here) {
+            Vec::new()
+        } else {
+            own
+        }
     }
 
     /// Why this member refuses to demote any member, if it does.

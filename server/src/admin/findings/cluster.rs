@@ -293,6 +293,17 @@ fn peers(survey: &Survey, report: &Report) -> Option<Finding> {
         let mut links = links.iter().map(|&(_, link)| link);
         links.find(|link| link.error_kind.as_deref() == Some(kind.as_str()))
     };
+    // If something accepts TCP at the listed URL, that is probably forwarded to the member.
+    let is_vacant = with_kind(PeerErrorKind::UdpBlocked)
+        .or(with_kind(PeerErrorKind::Refused))
+        .is_none();
+    if let Some(own) = report.status().map(|it| it.unlisted_peer_urls.join(", "))
+        && !own.is_empty()
+        && is_vacant
+    {
+        let cause = format!("{cause}: they dial {urls}, but it listens on {own}");
+        return Some(Finding::failure("peers", cause, follow_move(survey, name)));
+    }
     for (kind, fix) in [
         (
             PeerErrorKind::Dns,
@@ -330,6 +341,20 @@ fn peers(survey: &Survey, report: &Report) -> Option<Finding> {
         format!("{cause}: {evidence}"),
         Advice::AllowUdp.with(fix),
     ))
+}
+
+fn follow_move(survey: &Survey, name: &str) -> Fix {
+    let step = match survey.leader() {
+        Some(_) => format!("run `quoratectl member update {name} --peer-urls URL`"),
+        None => "follow the steps for changed addresses, since `member update` needs a leader"
+            .to_owned(),
+    };
+    let mut fix = Advice::RepairPeerLink.with(format!(
+        "if its address has changed, {step}. Otherwise correct its --listen-peer-urls, or the DNS \
+         record or UDP forwarding that should lead there"
+    ));
+    fix.runbook = "docs/membership.md#change-all-addresses";
+    fix
 }
 
 fn leader(survey: &Survey) -> Finding {

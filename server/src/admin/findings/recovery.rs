@@ -8,11 +8,13 @@
 
 use std::cmp::Reverse;
 
+use quorate_runtime::PeerErrorKind;
+
 use super::backup::{REPAIR, age};
 use super::finding::{Advice, Finding, Fix};
 use super::survey::{Member, State, Survey};
 use super::text::duration;
-use crate::admin::status::MemberStatus;
+use crate::admin::status::{MemberStatus, PeerLink};
 
 /// How long a write may be missing from the backup: five times its default `--interval`.
 const LAG_SECONDS_MAX: u64 = 10;
@@ -106,7 +108,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     if !survey.has_majority() && survey.running().any(|(_, status)| status.directory_lost) {
         return findings;
     }
-    if !survey.has_majority() {
+    if !survey.has_majority() || have_all_moved(survey) {
         let best = replaced(survey, timelines).or_else(|| best_copy(survey, timelines, restore));
         let unranked = unranked_member(survey).or_else(|| unlisted_survivor(survey));
         findings.extend(best.map(|best| unranked.unwrap_or(best)));
@@ -120,6 +122,17 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         findings.push(restorable(survey, timelines, restore));
     }
     findings
+}
+
+/// Whether the members run, but none is at its listed peer URL, so that no majority can connect.
+fn have_all_moved(survey: &Survey) -> bool {
+    let is_vacant = |link: &PeerLink| {
+        !link.connected && link.error_kind.as_deref() != Some(PeerErrorKind::UdpBlocked.as_str())
+    };
+    let mut statuses = survey.running().map(|(_, status)| status);
+    survey.running().count() > 1
+        && survey.leader().is_none()
+        && statuses.all(|it| !it.unlisted_peer_urls.is_empty() && it.peers.iter().all(is_vacant))
 }
 
 fn own_timeline<'a>(survey: &Survey, timelines: &'a [Timeline]) -> Option<&'a Timeline> {
@@ -359,7 +372,19 @@ fn best_copy(
     {
         let unchecked = survivor.map_or(". No member was compared", |_| "");
         let cause = format!("the backup has the most complete log: {logs}{unchecked}");
-        let fix = restore_fix(CONDITION, &timeline.name, "");
+        let alternative = survivor.map(|(member, _)| {
+            format!(
+                ". Or accept the loss of the writes that only the backup has, and {}. Old members \
+                 then stop by themselves once they reach it, if all run 0.5.0 or later",
+                force_step(survey, member)
+            )
+        });
+        let choices = format!(
+            ". That keeps the most writes, but stops no old member: if a majority of them returns, \
+             both clusters take writes, so stop them or cut off their clients first{}",
+            alternative.unwrap_or_default()
+        );
+        let fix = restore_fix(CONDITION, &timeline.name, &choices);
         return Some(Finding::warning("recovery", cause, fix));
     }
     let (member, _) = survivor?;
@@ -370,7 +395,7 @@ fn best_copy(
         (Some(_), Some(_)) => "",
     };
     let (_, status) = survey.running().find(|(it, _)| it.id == member.id)?;
-    // Earlier releases report neither field, and would refuse the flag below.
+    // Earlier releases report neither field.
     let is_current = status.old_cluster_runs.is_some();
     let silence = match status.leader_silence_seconds {
         Some(seconds) => format!("for {}", duration(seconds)),
@@ -381,16 +406,26 @@ fn best_copy(
         "{name} has the most complete log: {logs}{unchecked}. It has not heard from a leader \
          {silence}; voters that do not respond here may still be serving"
     );
-    let replaces = survey
-        .cluster_id()
-        .filter(|_| is_current)
-        .map(|id| format!(" --replaces-cluster {id}"));
     let fix = format!(
-        "{CONDITION}, stop all members and start {name} with --force-new-cluster{}. If it has \
-         that flag already, first delete the file `forced` in its data directory",
-        replaces.unwrap_or_default()
+        "{CONDITION}, {}. If it logs that it ignores that flag, delete the file `forced` in its \
+         data directory, and start it again",
+        force_step(survey, member)
     );
     Some(Finding::warning("recovery", cause, Advice::ForceSurvivor.with(fix)).about(member))
+}
+
+fn force_step(survey: &Survey, member: &Member) -> String {
+    // Releases that do not report this field would refuse the flag.
+    let mut running = survey.running();
+    let is_current =
+        running.any(|(it, status)| it.id == member.id && status.old_cluster_runs.is_some());
+    let id = survey.cluster_id().filter(|_| is_current);
+    format!(
+        "stop all members and start {} with --force-new-cluster{}",
+        member.label(),
+        id.map(|id| format!(" --replaces-cluster {id}"))
+            .unwrap_or_default()
+    )
 }
 
 #[cfg(test)]
