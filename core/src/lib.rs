@@ -19,6 +19,7 @@
 //! | [`snapshot`] | The resumable snapshot transfer protocol, its sender and its receiver |
 //! | [`space`] | The disk-space policy: eviction, compaction, the reserve and the quota alarm |
 //! | [`hash_check`] | Compares state hashes between members, and raises the `CORRUPT` alarm |
+//! | [`start`] | Decides whether a process resumes, bootstraps, joins, recovers or refuses |
 //! | [`Bootstrap`] | Makes the initial members agree on a [`BootstrapRecord`] |
 //!
 //! # Glossary
@@ -166,6 +167,7 @@ pub mod rng;
 pub mod session;
 pub mod snapshot;
 pub mod space;
+pub mod start;
 pub mod store;
 mod thresholds;
 pub mod time;

@@ -72,6 +72,12 @@ impl Options {
         }
     }
 
+    /// The peer URLs of the other initial members.
+    pub(crate) fn other_urls(&self) -> impl Iterator<Item = &String> {
+        let others = self.cluster.iter().filter(|(name, _)| **name != self.name);
+        others.flat_map(|(_, urls)| urls)
+    }
+
     /// Asserts that the limits are consistent.
     ///
     /// # Panics
@@ -98,6 +104,8 @@ pub struct ExtendedOptions {
     pub join: bool,
     /// `--force-new-cluster`: keep the data, but become the only member of a new cluster.
     pub force_new_cluster: bool,
+    /// `--force-new-cluster-on` names another member, so `replaces_cluster` is meant for that one.
+    pub forces_another_member: bool,
     /// `--replaces-cluster`: the ID of the cluster that this one is or was forced from. Its members
     /// then stop when they reach this one.
     pub replaces_cluster: Option<u64>,

@@ -1,7 +1,7 @@
 //! Errors that prevent a member from starting, or stop a running one.
 
 pub use quorate_storage::error::{Damage, StartError};
-use quorate_storage::replaced::{Successor, explain};
+use quorate_storage::replaced::{Successor, describe};
 use thiserror::Error;
 
 /// Why a running member stopped with an error. It succeeds [`Fatal`], which cannot gain variants.
@@ -12,7 +12,7 @@ pub enum StopError {
     #[error(transparent)]
     Fatal(#[from] Fatal),
     /// Another cluster has replaced the member's. Its data is kept, but it does not start again.
-    #[error("{}", explain(Some(.0)))]
+    #[error("{}", describe(.0).explain())]
     Replaced(Successor),
 }
 

@@ -43,7 +43,8 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `lifecycle` | Startup and shutdown |
+//! | `lifecycle`, `prepare` | Startup and shutdown |
+//! | `inspection` | Gathers the facts from which core decides how to start |
 //! | `node`, `driver` | The public handle; the event loop that owns the replica |
 //! | `cluster`, `workers` | Bootstrap, joining and peers; the WAL, checkpoint and history threads |
 //! | `snapshot` | Snapshot transfer between members |
@@ -61,10 +62,12 @@ mod config;
 mod driver;
 mod error;
 mod identity;
+mod inspection;
 mod lifecycle;
 mod mailbox;
 mod metrics;
 mod node;
+mod prepare;
 mod snapshot;
 mod status;
 mod storage;
@@ -80,6 +83,7 @@ mod workers;
 pub use compat::{Names, News, is_born};
 pub use config::{ExtendedOptions, Options};
 pub use error::{Damage, Fatal, StartError, StopError};
+pub use inspection::Inspection;
 pub use lifecycle::{Running, start, start_with};
 pub use mailbox::LazyRead;
 pub use mailbox::unread::UnreadMeter;
@@ -101,6 +105,8 @@ pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
 pub use storage::backup_ages::BackupKind;
+#[doc(hidden)]
+pub use storage::directory::contents::{is_in_use, member_in};
 pub use storage::directory::disk_id;
 pub use storage::directory::offline::{read_maybe_running, read_stopped};
 pub use storage::directory::restore::{RestoreOptions, is_restored, restore, restore_with};

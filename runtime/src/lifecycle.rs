@@ -4,7 +4,6 @@
 //! and recovers the state. It then starts the workers, and runs the driver.
 
 use std::any::Any;
-use std::cell::Cell;
 use std::mem;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -25,7 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tracing::{error, info};
 
-use crate::cluster::{self, Peers, StartContext};
+use crate::cluster::Peers;
 use crate::config::{ExtendedOptions, Options};
 use crate::driver::{Driver, STOP_TIMEOUT, Stopped, policy};
 use crate::error::{Fatal, StartError, StopError};
@@ -40,10 +39,10 @@ use crate::mailbox::v3::V3Shared;
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::Metrics;
 use crate::node::Node;
+use crate::prepare::prepare;
 use crate::snapshot::{Receiver, Snapshots};
 use crate::storage::backup_ages::BackupAges;
 use crate::storage::directory::DataDir;
-use crate::storage::directory::wal_dir::MisplacedLog;
 use crate::storage::local_state::last_write;
 use crate::storage::recovery::RecoveredState;
 use crate::storage::times;
@@ -253,46 +252,6 @@ fn member_main(
     run(
         data_dir, recovered, peers, clock, options, extended, &shared, workers, changes, runtime,
     )
-}
-
-type Prepared = (DataDir, Option<MisplacedLog>, RecoveredState, Peers);
-
-/// Opens the directory, then initializes and recovers the member. Returns `None` if it is asked to
-/// stop first.
-fn prepare(
-    options: &Options,
-    extended: &ExtendedOptions,
-    disk: Disk,
-    port: Option<StartingPort>,
-    inbox: &Arc<Inbox<Mail>>,
-    metrics: &Metrics,
-    runtime: &Handle,
-    clock: Clock,
-) -> Result<Option<Prepared>, StartError> {
-    let mut options = options.clone();
-    // A member that joins a cluster may format a new data directory.
-    options.format |= extended.join && cluster::can_join(&options);
-    let mut data_dir = DataDir::open(&options, disk)?;
-    // Also before a forced recovery, so that a second survivor cannot found a third cluster.
-    replaced::check(&data_dir)?;
-    let (identity, state) = data_dir.identity()?;
-    let misplaced = data_dir.place_log(extended.wal_dir.as_deref(), identity.disk, !state.born)?;
-    let context = StartContext {
-        data_dir: &data_dir,
-        options: &data_dir.bootstrap_options(&options)?,
-        extended,
-        identity: Arc::new(identity),
-        inbox,
-        metrics,
-        runtime,
-        clock,
-        port: Cell::new(port),
-    };
-    let initialized = cluster::initialize_and_recover(&context, state).inspect_err(|error| {
-        // The next start then has space.
-        data_dir.release_reserve_for(error);
-    })?;
-    Ok(initialized.map(|(recovered, peers)| (data_dir, misplaced, recovered, peers)))
 }
 
 fn run(

@@ -10,6 +10,7 @@
 //! | [`proxy`], [`gateway`], [`bootstrap`] | Other modes; discovery of a new cluster |
 //! | `statefulset` | Membership that follows a Kubernetes StatefulSet |
 //! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
+//! | `start` | Gathers the facts for the decision how to start; `--dry-run` |
 //! | `backup_stream` | Sends a backup for either front end |
 //! | `peer_probe` | Finds out which peers are down while there is no leader |
 //! | `member`, [`auth`], [`calendar`] | State shared by handlers; access control; dates |
@@ -87,6 +88,7 @@ mod probes;
 pub mod proxy;
 pub mod router;
 pub mod server;
+mod start;
 mod statefulset;
 mod sync;
 pub mod telemetry;

@@ -46,6 +46,7 @@ fn main() -> ExitCode {
         Program::Quorate
     };
     let result = match config::parse_as(program, args, std::env::vars_os()) {
+        Ok(Invocation::Serve(options)) if options.is_dry_run() => return dry_run(&options),
         Ok(Invocation::Serve(options)) => run(*options).map_err(|error| fail(&error)),
         Ok(Invocation::Gateway(options)) => run_gateway(*options).map_err(|error| fail(&error)),
         Ok(Invocation::Print(text)) => {
@@ -67,6 +68,17 @@ fn is_program(arg: &OsStr, names: &[&str]) -> bool {
 fn fail(error: &dyn Display) -> ExitCode {
     systemd::print(Level::ERROR, format_args!("quorate: {error}"));
     ExitCode::FAILURE
+}
+
+fn dry_run(options: &Options) -> ExitCode {
+    let result = server::dry_run(options);
+    // Ignore a closed pipe, as with `| head`.
+    let _ = write!(io::stdout(), "{result}");
+    if result.is_refusal() {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
 }
 
 fn run(options: Options) -> Result<(), ServeError> {

@@ -3,26 +3,22 @@
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_core::Config;
 use quorate_core::RequestError;
-use quorate_core::replica::MemoryLimit;
+use quorate_core::start::{Action, Decision};
 use quorate_core::store::{Command, Operation, Publish};
-use quorate_core::wal::WalLimits;
-use quorate_runtime::{DirectoryState, Fatal, Node, PeerTls, Running, StartError, View};
+use quorate_runtime::{Fatal, Node, PeerTls, Running, StartError, View};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tracing::{debug, info, warn};
 
 use crate::admin::events;
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
-use crate::config::memory::memory_limit;
 use crate::config::{
-    BootstrapMethod, ClientTls, Cluster, HashCheckOptions, Listen, Options, Settings, UsageError,
+    ClientTls, HashCheckOptions, Listen, Options, Settings, UsageError, holds_member,
 };
 use crate::default_quota::DefaultQuota;
 use crate::etcd_swap;
@@ -30,8 +26,10 @@ use crate::history_size;
 use crate::http::{BindError, Listeners, http3};
 use crate::member::Member;
 use crate::probes::Probes;
-use crate::proxy::{self, Proxy, ProxyError};
+use crate::proxy::{Proxy, ProxyError};
 use crate::router::{Backend, Router};
+pub use crate::start::dry_run::{DryRun, dry_run};
+use crate::start::{Plan, Refusal, extended_options, note_data_dir, runtime_options};
 use crate::statefulset::Pod;
 use crate::telemetry::event_log::Run;
 use crate::telemetry::health_inputs::HealthInputs;
@@ -156,34 +154,14 @@ impl Server {
     }
 
     async fn start_backend(settings: &Settings, log_level: LogLevel) -> Result<Self, ServeError> {
-        let is_proxy = settings.proxy.is_wanted;
-        refuse_backup_directory(&settings.data_dir)?;
-        let state = (!is_proxy).then(|| DirectoryState::read(&settings.data_dir));
-        let mut state = state.transpose()?.unwrap_or_default();
-        // If `--data-dir` is etcd's, the member runs on a converted copy in a subdirectory.
-        let (swap, receipt) = etcd_swap::inspect(settings, &state)?;
-        let mut settings = settings.clone();
-        if let Some(swap) = &swap {
-            settings.data_dir = swap.data_dir();
-            state = DirectoryState::read(&settings.data_dir)?;
+        if settings.is_dry_run {
+            return Err(UsageError::new("this program does not support --dry-run").into());
         }
-
-        let is_initialized = state.is_initialized;
-        // A forced restore needs no other member, so it skips discovery too.
-        let is_forced_restore = settings.force_new_cluster && state.is_restored;
-        if is_initialized {
-            info!(
-                "data directory already initialized; ignoring --initial-* and --discovery* flags"
-            );
-        } else if !is_proxy && !is_forced_restore && swap.is_none() {
-            settings.check_data_dir()?;
-            settings.cluster.adopt_listed_urls();
-            settings.cluster.check_founders()?;
-            if settings.force_new_cluster {
-                warn!("ignoring --force-new-cluster: the data directory is not initialized");
-            }
+        let (mut plan, decision) = Plan::gather(settings)?.decide_locally()?;
+        for warning in &plan.warnings {
+            warn!("{warning}");
         }
-        let settings = &settings;
+        let settings = &plan.settings.clone();
 
         // Listen before bootstrap, which can wait indefinitely, so that probes get a response.
         let client_tls = settings.client_tls.as_ref();
@@ -199,36 +177,22 @@ impl Server {
         if let Some(configured_tls) = configured_tls {
             serving.install_tls(&tls, configured_tls);
         }
-        let mut settings = settings.clone();
         if settings.advertise_client_urls.is_empty() {
-            settings
+            plan.settings
                 .advertise_client_urls
-                .extend(serving.first_url(&settings));
+                .extend(serving.first_url(settings));
         }
 
-        let is_converted = match swap {
-            Some(swap) => swap.prepare(&settings).await?,
-            None => false,
-        };
-        if !is_converted {
-            if let Some(pod) = &pod {
-                pod.prepare(&mut settings.cluster).await?;
-            } else if is_forced_restore {
-                let cluster = &mut settings.cluster;
-                cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
-            } else if !is_initialized {
-                match decide_start(&settings).await? {
-                    Start::Member(cluster) => settings.cluster = *cluster,
-                    Start::Proxy => return Self::proxy(&settings, serving, &router, &tls).await,
-                }
-            }
+        if prepare(&mut plan, decision, pod.as_deref()).await? == Role::Proxy {
+            return Self::proxy(&plan.settings, serving, &router, &tls).await;
         }
-
+        let settings = plan.settings;
         let mut extended = extended_options(&settings);
         if extended.force_new_cluster
             && let Some(pod) = &pod
+            && !pod.may_force().await
         {
-            extended.force_new_cluster = pod.may_force().await;
+            (extended.force_new_cluster, extended.forces_another_member) = (false, true);
         }
         let mut default_quota = DefaultQuota::load(&settings);
         extended.quota_bytes = default_quota.resolve(&settings);
@@ -247,7 +211,8 @@ impl Server {
         let run = spawn_blocking(move || Run::begin(&data_dir))
             .await
             .map_err(io::Error::other)??;
-        receipt.store().await;
+        plan.etcd.receipt.store().await;
+        note_data_dir(&settings);
         default_quota.store();
         // A generated certificate is kept in the data directory, which is locked only from here on.
         let auto_tls = client_tls.filter(|tls| tls.pair.is_none());
@@ -465,19 +430,6 @@ impl Serving {
     }
 }
 
-/// etcd starts on the output of `etcdctl backup`, but ours must be restored first.
-fn refuse_backup_directory(data_dir: &Path) -> Result<(), UsageError> {
-    let file = data_dir.join(quorate_backup::etcd::DIRECTORY_BACKUP);
-    if file.exists() && !quorate_runtime::is_formatted(data_dir) {
-        return Err(UsageError::new(format!(
-            "--data-dir holds a backup; run `quoratectl snapshot restore {} --data-dir NEW`, and \
-             start on that directory",
-            file.display()
-        )));
-    }
-    Ok(())
-}
-
 /// Logs the lines of etcd 3.5 that test fixtures and installers wait for.
 fn log_etcd_ready_lines(listen: &[Listen]) {
     info!("now serving peer/client/metrics");
@@ -540,42 +492,70 @@ fn bind_peer_listeners(
     Ok((listeners, router, deferred))
 }
 
-/// How a process with an uninitialized data directory starts.
-enum Start {
-    /// As a member of this cluster, whose initial members have been found.
-    Member(Box<Cluster>),
+/// What runs once the initial members are known.
+#[derive(PartialEq, Eq)]
+enum Role {
+    Member,
     Proxy,
 }
 
-async fn decide_start(settings: &Settings) -> Result<Start, BootstrapError> {
-    let cluster = &settings.cluster;
-    if settings.proxy.is_wanted {
-        if !proxy::saved_members_path(&settings.data_dir).exists() {
-            bootstrap::check_token(cluster).await?;
+/// Carries out the server's part of a decision, and puts the initial members into the plan's
+/// settings. For a member, the runtime then decides on the resulting directory.
+async fn prepare(
+    plan: &mut Plan,
+    decision: Option<Decision>,
+    pod: Option<&Pod>,
+) -> Result<Role, ServeError> {
+    let settings = &mut plan.settings;
+    if let Some(decision) = decision
+        && matches!(
+            decision.action(),
+            Action::Proxy | Action::Convert | Action::Wait
+        )
+    {
+        plan.inspection.log(decision);
+        if decision.action() == Action::Proxy {
+            if !plan.inspection.facts.directory.has_proxy_state {
+                bootstrap::check_token(&settings.cluster).await?;
+            }
+            return Ok(Role::Proxy);
         }
-        return Ok(Start::Proxy);
-    }
-    let falls_back_to_proxy = falls_back_to_proxy(cluster);
-    if falls_back_to_proxy && proxy::saved_members_path(&settings.data_dir).exists() {
-        info!("starting as a proxy: discovery found the cluster full on an earlier start");
-        return Ok(Start::Proxy);
-    }
-    match bootstrap::initial_members(cluster, &runtime_options(settings)).await {
-        Err(BootstrapError::Discovery(full @ DiscoveryError::Full { .. }))
-            if falls_back_to_proxy =>
-        {
-            warn!("{full} and --data-dir; falling back to proxy mode");
-            Ok(Start::Proxy)
+        if decision.action() == Action::Convert {
+            plan.etcd.convert(decision, settings).await?;
         }
-        found => found.map(Box::new).map(Start::Member),
     }
+    // A conversion records the initial members in the directory.
+    let is_converted = plan.etcd.data_dir().is_some_and(|it| holds_member(&it));
+    if is_converted || quorate_runtime::is_initialized(&settings.data_dir) && pod.is_none() {
+        return Ok(Role::Member);
+    }
+    plan.etcd.warn_of_join();
+    let (options, cluster) = (runtime_options(settings), &mut settings.cluster);
+    if let Some(pod) = pod {
+        pod.prepare(cluster).await?;
+    } else if decision == Some(Decision::ForceRestored) {
+        cluster.members = [(cluster.listed_as.clone(), cluster.peer_urls.clone())].into();
+    } else {
+        match bootstrap::initial_members(cluster, &options).await {
+            Err(BootstrapError::Discovery(full @ DiscoveryError::Full { .. }))
+                if cluster.falls_back_to_proxy() =>
+            {
+                warn!("{full} and --data-dir; falling back to proxy mode");
+                return Ok(Role::Proxy);
+            }
+            found => *cluster = found?,
+        }
+    }
+    Ok(Role::Member)
 }
 
-const fn falls_back_to_proxy(cluster: &Cluster) -> bool {
-    matches!(
-        cluster.way,
-        BootstrapMethod::Discovery { or_exit: false, .. }
-    )
+impl From<Refusal> for ServeError {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Usage(error) => error.into(),
+            Refusal::Start(error) => error.into(),
+        }
+    }
 }
 
 /// The returned future completes when clients need not wait for these tasks any longer.
@@ -699,76 +679,13 @@ fn pending_announcement(node: &Node, view: &View, settings: &Settings) -> Option
     }))
 }
 
-fn runtime_options(settings: &Settings) -> quorate_runtime::Options {
-    let core = Config {
-        heartbeat_interval: settings.heartbeat_interval,
-        election_timeout: settings.election_timeout,
-        checkpoint_bytes: settings.checkpoint_bytes,
-        log_bytes_max: settings.log_bytes_max,
-        checkpoint_interval: settings.checkpoint_interval,
-        // The budget limits watches instead. Unlike a count, it keeps a reserve for the root user.
-        watches_max: usize::MAX,
-        ..Config::default()
-    };
-    let base = quorate_runtime::Options::new(&settings.data_dir);
-    let listen = settings.cluster.listen.iter();
-    quorate_runtime::Options {
-        name: settings.cluster.listed_as.clone(),
-        token: settings.cluster.token.clone(),
-        cluster: settings.cluster.members.clone(),
-        peer_listen: listen.flat_map(|one| one.addresses.clone()).collect(),
-        peer_tls: settings.cluster.tls.clone(),
-        // As a disk is formatted: whether an empty data directory may be initialized.
-        format: settings.cluster.may_format,
-        // etcd's request timeout.
-        request_timeout: Duration::from_secs(5) + 2 * settings.election_timeout,
-        core,
-        wal: WalLimits {
-            segment_bytes: settings.segment_bytes.next_multiple_of(8),
-            ..base.wal
-        },
-        reserve_bytes: settings.reserve_bytes,
-        ..base
-    }
-}
-
-fn extended_options(settings: &Settings) -> quorate_runtime::ExtendedOptions {
-    let mut extended = quorate_runtime::ExtendedOptions::default();
-    extended.join = !settings.cluster.may_format;
-    extended.force_new_cluster = settings.force_new_cluster;
-    extended.replaces_cluster = settings.replaces_cluster;
-    extended.bump_revision = settings.bump_revision;
-    extended.cluster_format = Some(settings.cluster_format);
-    extended.peer_tls = settings.peer_tls.clone();
-    extended.auto_compaction = settings.v3.auto_compaction;
-    extended.reserve_first_indexes = true;
-    // A member that cannot keep up refuses requests, so that its clients try another.
-    extended.steps_aside = true;
-    extended.scales_checkpoints = settings.scales_checkpoints;
-    extended.memory = memory_limit().map(|bytes| {
-        let mut limit = MemoryLimit::new(bytes, settings.client_memory_bytes as u64);
-        // A program may have changed the option without the flag.
-        limit.has_fixed_log =
-            settings.has_fixed_log || settings.log_bytes_max != Config::default().log_bytes_max;
-        limit
-    });
-    extended.wal_dir.clone_from(&settings.wal_dir);
-    extended.leader_priority = settings.leader_priority;
-    extended.backup_log_bytes = Some(settings.backup_log_bytes);
-    if settings.history_bytes.is_none() {
-        extended.snapshot_history_bytes = Some(history_size::SNAPSHOT_BYTES_MAX);
-    }
-    extended.drive_on_peer_thread = settings.worker_threads == 1;
-    extended
-}
-
 /// Raises the open file limit to its maximum, and returns how many client connections it allows, up
 /// to `connections_max`. Fails if the limit is too low for the member itself, which must not run
 /// out during a write.
 pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
     let files = raise_files();
     let may_be_proxy = options.proxy.is_wanted
-        || falls_back_to_proxy(&options.cluster)
+        || options.cluster.falls_back_to_proxy()
             && !quorate_runtime::is_initialized(&options.data_dir);
     // A proxy may need an upstream connection for each client connection.
     let files_per_client = if may_be_proxy { 2 } else { 1 };

@@ -18,6 +18,7 @@ mod raft;
 mod replica;
 mod snapshot;
 mod space;
+mod start;
 mod store;
 mod structure;
 mod tidy;

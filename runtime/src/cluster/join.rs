@@ -8,7 +8,6 @@ use quorate_util::LogThrottle;
 use tracing::{info, warn};
 
 use super::{Peers, StartContext};
-use crate::config::Options;
 use crate::error::StartError;
 use crate::transport::{Arrival, JoinReply};
 
@@ -19,17 +18,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-pub(crate) fn can_join(options: &Options) -> bool {
-    other_urls(options).next().is_some()
-}
-
-fn other_urls(options: &Options) -> impl Iterator<Item = &String> {
-    let others = options.cluster.iter();
-    others
-        .filter(|(name, _)| **name != options.name)
-        .flat_map(|(_, urls)| urls)
-}
 
 /// Sends join requests to all other members until one returns a ticket, and stores it. Returns
 /// `None` if asked to stop. After a crash the same directory can claim its ID again.
@@ -45,7 +33,7 @@ pub(crate) fn join(context: &StartContext<'_>) -> Result<Option<Peers>, StartErr
         peer_urls = me.peer_urls.join(","),
         "joining an existing cluster"
     );
-    for url in other_urls(context.options) {
+    for url in context.options.other_urls() {
         transport.request_join(url.clone(), Duration::ZERO);
     }
     let throttle = LogThrottle::new(1, LOG_INTERVAL);

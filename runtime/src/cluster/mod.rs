@@ -8,6 +8,7 @@ mod peers;
 use std::cell::Cell;
 use std::sync::Arc;
 
+use quorate_core::start::Decision;
 use quorate_core::{BootstrapRecord, BootstrapState, MemberIdentity};
 use tokio::runtime::Handle;
 use tracing::{info, warn};
@@ -20,10 +21,10 @@ use crate::mailbox::inbox::Inbox;
 use crate::metrics::Metrics;
 use crate::storage::directory::DataDir;
 use crate::storage::force_new;
+use crate::storage::origin::Origin;
 use crate::storage::recovery::{RecoveredState, recover};
 use crate::transport::{Arrival, Predecessor, Receiver, StartingPort};
 use crate::util::clock::Clock;
-pub(crate) use join::can_join;
 pub(crate) use peers::Peers;
 
 pub(crate) struct StartContext<'a> {
@@ -39,36 +40,45 @@ pub(crate) struct StartContext<'a> {
     pub(crate) port: Cell<Option<StartingPort>>,
 }
 
-/// Initializes the member if necessary, recovers its state and opens its peer port. Returns `None`
-/// if it is asked to stop first.
+/// Carries out the decision, recovers the state and opens the peer port. Returns `None` if the
+/// member is asked to stop first.
+#[expect(clippy::wildcard_enum_match_arm, reason = "no other starts a member")]
 pub(crate) fn initialize_and_recover(
     context: &StartContext<'_>,
+    decision: Decision,
     state: BootstrapState,
 ) -> Result<Option<(RecoveredState, Peers)>, StartError> {
     let (data_dir, options, extended) = (context.data_dir, context.options, context.extended);
     let mut peers = None;
-    if !state.born && extended.force_new_cluster && data_dir.is_restored()? {
-        force_new::force_restored(data_dir, context.configured_self()?)?;
-    } else if !state.born {
-        // Other members may rely on a stored bootstrap record, so a member that has one continues
-        // its bootstrap instead of joining.
-        let is_new = state.record.is_none() && !data_dir.is_restored()?;
-        peers = if is_new && extended.join && can_join(options) {
-            join::join(context)?
-        } else {
-            bootstrap::bootstrap(context, state)?
-        };
-        if peers.is_none() {
-            return Ok(None);
-        }
-    } else if extended.force_new_cluster || force_new::is_pending(data_dir)? {
-        let enrollment = data_dir.enrollment(&context.identity)?;
-        let me = context
-            .configured_self()
-            .unwrap_or_else(|_| enrollment.me.clone());
-        force_new::force_new_cluster(data_dir, enrollment, me, options, extended)?;
+    if !state.born && extended.force_new_cluster {
+        // Beforehand, or a crash just after the initialization would make the flag look new.
+        data_dir.record_start(options, extended)?;
     }
-    force_new::record_flag(data_dir, extended.force_new_cluster)?;
+    match decision {
+        Decision::Resume | Decision::LeftoverForce => {}
+        Decision::Bootstrap | Decision::Restore | Decision::Join => {
+            peers = match decision {
+                Decision::Join => join::join(context)?,
+                _ => bootstrap::bootstrap(context, state)?,
+            };
+            if peers.is_none() {
+                return Ok(None);
+            }
+        }
+        Decision::ForceRestored => force_new::force_restored(data_dir, context.configured_self()?)?,
+        Decision::ForceAlone => {
+            let enrollment = data_dir.enrollment(&context.identity)?;
+            force_new::force_alone(data_dir, enrollment, options, extended)?;
+        }
+        Decision::Force | Decision::FinishForce => {
+            let enrollment = data_dir.enrollment(&context.identity)?;
+            let me = context
+                .configured_self()
+                .unwrap_or_else(|_| enrollment.me.clone());
+            force_new::force_new_cluster(data_dir, enrollment, me, options, extended)?;
+        }
+        _ => unreachable!("{decision:?} starts no member"),
+    }
     let enrollment = data_dir.enrollment(&context.identity)?;
     let mut peers = peers.unwrap_or_else(|| Peers::new(context, enrollment.me.clone()));
     peers.set_predecessor(predecessor(
@@ -82,19 +92,16 @@ pub(crate) fn initialize_and_recover(
         peers.set_format_max(format);
     }
     peers.listen_if_needed(&recovered.membership)?;
+    data_dir.record_start(options, extended)?;
     Ok(Some((recovered, peers)))
 }
 
 fn predecessor(bootstrap: &BootstrapRecord, replaces: Option<u64>) -> Option<Predecessor> {
-    let origin = force_new::origin(&bootstrap.token).map(|(cluster_id, _)| cluster_id);
-    match replaces {
-        Some(id) if origin == Some(id) => {
-            info!("members of cluster {id:x} stop when they reach the initial member of this one");
-        }
-        Some(id) => warn!("ignoring --replaces-cluster: this cluster was not forced from {id:x}"),
-        None => {}
+    let id = Origin::of_token(&bootstrap.token)?.cluster;
+    if replaces == Some(id) {
+        info!("members of cluster {id:x} stop when they reach the initial member of this one");
     }
-    Some(Predecessor::new(origin?, replaces))
+    Some(Predecessor::new(id, replaces))
 }
 
 impl StartContext<'_> {

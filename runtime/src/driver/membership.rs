@@ -73,7 +73,8 @@ impl Driver {
                 // Scripts written for etcd wait for this phrase.
                 etcd_event = "the member has been permanently removed from the cluster",
                 "this member was removed from the cluster and is stopping; to use this host again, \
-                 delete its data directory and run `member add`"
+                 set --initial-cluster-state existing, and only then delete its data directory and \
+                 run `member add`"
             );
             let _ = self.shared.inbox.send(Mail::Shutdown);
         }

@@ -1,5 +1,7 @@
 //! Locking and formatting of the data directory. [`quorate_storage::layout`] lists its files.
 
+pub(crate) mod contents;
+pub(crate) mod last_start;
 pub(crate) mod offline;
 pub(crate) mod restore;
 pub(crate) mod state;
@@ -15,7 +17,9 @@ use quorate_core::wal::{Wal, WalLimits};
 use quorate_core::{BootstrapRecord, BootstrapState, DiskId};
 use quorate_storage::disk::{Disk, FileSystem as _};
 use quorate_storage::files::Directory;
-use quorate_storage::layout::{FORCED, HISTORY, INCOMING, Layout, VERSION, WAL, is_storage_name};
+use quorate_storage::layout::{
+    FORCED, HISTORY, INCOMING, LAST_START, Layout, VERSION, WAL, is_storage_name,
+};
 use quorate_storage::os::Os;
 use quorate_storage::tables::Tables;
 use tracing::{info, warn};
@@ -120,12 +124,46 @@ impl DataDir {
                 "ignoring unrelated files in the data directory"
             );
         }
-        let marker = self.path().join(FORMATTING);
-        File::create(&marker).map_err(|e| StartError::io("create", &marker, e))?;
-        self.sync()?;
+        self.begin_formatting()?;
         self.create_files(options.wal, &Identity::generate())?;
         // Written last, because this file marks the directory as formatted.
         self.finish_formatting()
+    }
+
+    fn begin_formatting(&self) -> Result<(), StartError> {
+        let marker = self.path().join(FORMATTING);
+        File::create(&marker).map_err(|e| StartError::io("create", &marker, e))?;
+        self.sync()
+    }
+
+    /// Takes back the formatting of this start, after its cluster has refused the directory.
+    /// `found` is what [`Self::names_in`] returned before.
+    pub(crate) fn unformat(self, found: Option<&[String]>) -> Result<(), StartError> {
+        // After a crash from here on, the next start formats the directory again.
+        self.begin_formatting()?;
+        self.remove_file(VERSION)?;
+        self.clear()?;
+        for name in [WAL, HISTORY, FORMATTING, LOCK] {
+            if found.is_some_and(|names| names.iter().any(|it| it == name)) {
+                continue;
+            }
+            let path = self.path().join(name);
+            let moved_log = fs::read_link(&path)
+                .ok()
+                .filter(|_| wal_dir::is_placed(&path));
+            // What remains is empty, and counts as unformatted.
+            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
+            let _ = moved_log.map(fs::remove_dir);
+        }
+        if found.is_none() {
+            let _ = fs::remove_dir(self.path());
+        }
+        Ok(())
+    }
+
+    /// `None` if the directory does not exist.
+    pub(crate) fn names_in(path: &Path) -> Option<Vec<String>> {
+        list_names(path).ok()
     }
 
     fn create_files(
@@ -245,6 +283,7 @@ fn is_reserved_name(name: &str) -> bool {
         TICKET,
         FORCE_NEW,
         FORCED,
+        LAST_START,
         FIXTURES,
         RESTORED,
         TIMES,

@@ -1,7 +1,10 @@
 //! The files that say which cluster a data directory belongs to, and as which member.
 
-use quorate_core::membership::JoinTicket;
+use quorate_core::membership::{JoinTicket, Membership};
+use quorate_core::raft::Entry;
+use quorate_core::store::Store;
 use quorate_core::{BootstrapRecord, BootstrapState, MemberIdentity, NodeId};
+use quorate_storage::layout::Layout;
 
 use super::directory::{BOOTSTRAP, DataDir, TICKET};
 use crate::error::{Damage, StartError};
@@ -18,6 +21,34 @@ pub(crate) struct Enrollment {
 }
 
 impl Enrollment {
+    pub(crate) fn load(layout: &Layout, identity: &Identity) -> Result<Self, StartError> {
+        let state: BootstrapState = layout.load(BOOTSTRAP)?;
+        let enrollment = match state.record {
+            Some(bootstrap) if bootstrap.names(identity.disk) => {
+                Self::of_initial_member(bootstrap, identity)
+            }
+            Some(bootstrap) if layout.has(TICKET)? => {
+                Self::of_ticket(&layout.load(TICKET)?, identity)
+                    .filter(|it| it.bootstrap == bootstrap)
+            }
+            Some(_) | None => None,
+        };
+        let description = "does not match the identity file, or the ticket file is missing";
+        enrollment
+            .ok_or_else(|| Damage::new(&layout.path().join(BOOTSTRAP), None, description).into())
+    }
+
+    /// The latest membership that this member knows.
+    pub(crate) fn membership(&self, store: &Store, entries: &[Entry]) -> Membership {
+        let stored = Membership::recovered(&self.bootstrap, store, entries);
+        match &self.ticket {
+            Some(ticket) if ticket.membership.version() > stored.version() => {
+                Membership::clone(&ticket.membership)
+            }
+            Some(_) | None => stored,
+        }
+    }
+
     fn of_initial_member(bootstrap: BootstrapRecord, identity: &Identity) -> Option<Self> {
         let node = bootstrap.node_of(identity.disk)?;
         let me = bootstrap.founder(node)?.clone();
@@ -49,20 +80,7 @@ impl Enrollment {
 
 impl DataDir {
     pub(crate) fn enrollment(&self, identity: &Identity) -> Result<Enrollment, StartError> {
-        let state: BootstrapState = self.load(BOOTSTRAP)?;
-        let enrollment = match state.record {
-            Some(bootstrap) if bootstrap.names(identity.disk) => {
-                Enrollment::of_initial_member(bootstrap, identity)
-            }
-            Some(bootstrap) if self.has(TICKET)? => {
-                Enrollment::of_ticket(&self.load(TICKET)?, identity)
-                    .filter(|it| it.bootstrap == bootstrap)
-            }
-            Some(_) | None => None,
-        };
-        let description = "does not match the identity file, or the ticket file is missing";
-        enrollment
-            .ok_or_else(|| Damage::new(&self.path().join(BOOTSTRAP), None, description).into())
+        Enrollment::load(self, identity)
     }
 
     /// Initializes this directory with a join ticket. Returns false, and changes nothing, if the

@@ -8,11 +8,6 @@
 //! The change spans the tables, the WAL and the bootstrap record. The new record is first stored
 //! in a marker file, and any start that finds the marker finishes the change. A half-changed
 //! directory therefore never rejoins its old cluster.
-//!
-//! The flag is ignored if the previous start had it too. Left in a service file, it would otherwise
-//! split the regrown cluster into two that both accept writes.
-//!
-//! The marker file is `FORCE_NEW`, and the file `FORCED` says that the previous start had the flag.
 
 use std::io;
 use std::path::Path;
@@ -22,34 +17,22 @@ use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::Store;
 use quorate_core::{BootstrapRecord, LogId, MemberIdentity, Write};
 use quorate_storage::history;
-use quorate_storage::layout::{FORCED, wal_error};
+use quorate_storage::layout::{REPLACED, wal_error};
 use tracing::{info, warn};
 
 use super::directory::state::bootstrap_token;
 use super::directory::{DataDir, FORCE_NEW, TICKET};
 use super::enrollment::Enrollment;
 use super::local_state::last_write;
+use super::origin::{Origin, forced_token};
 use super::recovery::{RecoveredState, recover};
 use crate::config::{ExtendedOptions, Options};
 use crate::error::StartError;
-use crate::identity::seed;
-
-pub(crate) fn is_pending(data_dir: &DataDir) -> Result<bool, StartError> {
-    data_dir.has(FORCE_NEW)
-}
-
-pub(crate) fn record_flag(data_dir: &DataDir, is_set: bool) -> Result<(), StartError> {
-    match (is_set, data_dir.has(FORCED)?) {
-        (true, false) => data_dir.store(FORCED, &true),
-        (false, true) => data_dir.remove_file(FORCED),
-        (true, true) | (false, false) => Ok(()),
-    }
-}
 
 /// Makes `me` the only member of a restored directory's cluster, whichever members the restore or
 /// the flags list. The restore has already chosen the index.
 pub(crate) fn force_restored(data_dir: &DataDir, me: MemberIdentity) -> Result<(), StartError> {
-    let record = new_record(me, "");
+    let record = BootstrapRecord::new(forced_token(None), vec![me]);
     let cluster = format!("{:x}", record.cluster_id());
     data_dir.set_initialized(record)?;
     warn!(
@@ -68,55 +51,31 @@ pub(crate) fn force_new_cluster(
     options: &Options,
     extended: &ExtendedOptions,
 ) -> Result<(), StartError> {
-    let is_pending = is_pending(data_dir)?;
-    if !is_pending && data_dir.has(FORCED)? {
-        warn!(
-            "ignoring --force-new-cluster: the previous start had it too; remove the flag, or \
-             delete {} and restart to force another new cluster",
-            data_dir.path().join(FORCED).display()
-        );
-        return Ok(());
-    }
+    let is_going_back = data_dir.has(REPLACED)?;
+    let last_write = if is_going_back {
+        // The successor has jumped ahead from its survivor's last write, which may be any time ago.
+        UNIX_EPOCH
+    } else {
+        last_write(data_dir.path())
+    };
     let bump = extended.bump_revision;
-    let last_write = last_write(data_dir.path());
-    let mut state = recover(data_dir, enrollment.clone(), options)?;
-    let opening = &state.opening;
-    if !is_pending {
-        // A fresh attempt. A pending one skips this block, and finishes with the stored record.
-        let is_empty = opening.store.applied() == LogId::ZERO && opening.entries.is_empty();
-        let is_only_member = state.membership.members().keys().eq([&opening.node]);
-        if let Some(named) = extended.replaces_cluster {
-            check_replaced_id(&opening.birth, named, is_only_member)
-                .map_err(|it| StartError::io("force a new cluster from", data_dir.path(), it))?;
-        }
-        if is_only_member {
-            info!("--force-new-cluster: this is already the only member, so it keeps its IDs");
-            if !is_empty {
-                interrupt_log(data_dir, state)?;
-                // Move the revision ahead all the same, since the directory may be an older copy.
-                let mut state = recover(data_dir, enrollment, options)?;
-                advance(&mut state, last_write, bump);
-                checkpoint(data_dir, state)?;
-            }
-            return Ok(());
-        }
-        if is_empty || opening.held.is_some() {
-            let problem = if is_empty {
-                "it has no data"
-            } else {
-                "its WAL is corrupt"
-            };
-            let cause = io::Error::other(format!("{problem}; use another member or a backup"));
-            return Err(StartError::io(
-                "force a new cluster from",
-                data_dir.path(),
-                cause,
-            ));
+    let mut state = recover(data_dir, enrollment, options)?;
+    // An interrupted change finishes with its stored record.
+    if !data_dir.has(FORCE_NEW)? {
+        // The decision has checked both, unless it could not read the log.
+        if is_empty(&state) || state.opening.held.is_some() {
+            let cause = "its WAL is corrupt or empty; use another member or a backup";
+            let (path, cause) = (data_dir.path(), io::Error::other(cause));
+            return Err(StartError::io("force a new cluster from", path, cause));
         }
         let opening = &mut state.opening;
         opening.store.replay_log(&opening.entries);
-        let (cluster, index) = (opening.birth.cluster_id(), opening.store.revision().0);
-        data_dir.store(FORCE_NEW, &new_record(me, &format!("-{cluster:x}-{index}")))?;
+        let origin = Origin {
+            cluster: (extended.replaces_cluster).unwrap_or_else(|| opening.birth.cluster_id()),
+            index: opening.store.revision().0,
+        };
+        let record = BootstrapRecord::new(forced_token(Some(origin)), vec![me]);
+        data_dir.store(FORCE_NEW, &record)?;
     }
     let record: BootstrapRecord = data_dir.load(FORCE_NEW)?;
     let cluster = format!("{:x}", record.cluster_id());
@@ -126,34 +85,38 @@ pub(crate) fn force_new_cluster(
     data_dir.set_initialized(record)?;
     // The ticket with which this member joined the old cluster, if any, is obsolete.
     data_dir.remove_file(TICKET)?;
+    data_dir.remove_file(REPLACED)?;
     data_dir.remove_file(FORCE_NEW)?;
     warn!(
         cluster,
         %applied,
         "forced a new cluster with this as its only member; remove --force-new-cluster before \
-         adding members, and wipe the old members before adding them again"
+         adding members, and wipe the old members before adding them again. Give them \
+         --initial-cluster-state existing first, or a restart could form an empty cluster"
     );
     Ok(())
 }
 
-/// With a wrong ID, the operator would rely on a notice that stops no member.
-fn check_replaced_id(record: &BootstrapRecord, named: u64, is_only_member: bool) -> io::Result<()> {
-    let own = record.cluster_id();
-    // A lone member starts no further cluster, so its earlier notice stays valid.
-    let is_repeated = is_only_member && origin(&record.token).is_some_and(|(id, _)| id == named);
-    if named == own || is_repeated {
+/// Moves the revision of a cluster's only member ahead, since the directory may be an older copy.
+pub(crate) fn force_alone(
+    data_dir: &DataDir,
+    enrollment: Enrollment,
+    options: &Options,
+    extended: &ExtendedOptions,
+) -> Result<(), StartError> {
+    let last_write = last_write(data_dir.path());
+    let state = recover(data_dir, enrollment.clone(), options)?;
+    if is_empty(&state) {
         return Ok(());
     }
-    Err(io::Error::other(format!(
-        "it belongs to cluster {own:x}, but --replaces-cluster names {named:x}; nothing was changed"
-    )))
+    interrupt_log(data_dir, state)?;
+    let mut state = recover(data_dir, enrollment, options)?;
+    advance(&mut state, last_write, extended.bump_revision);
+    checkpoint(data_dir, state).map(drop)
 }
 
-/// The bootstrap record of a new cluster with a random token. The token ends with `origin`, which
-/// names the old cluster and its last v2 index for [`forced_from`].
-fn new_record(me: MemberIdentity, origin: &str) -> BootstrapRecord {
-    let token = format!("forced-{:016x}{:016x}{origin}", seed(), seed());
-    BootstrapRecord::new(token, vec![me])
+fn is_empty(state: &RecoveredState) -> bool {
+    state.opening.store.applied() == LogId::ZERO && state.opening.entries.is_empty()
 }
 
 /// If the cluster of this data directory was forced from a survivor: the ID of the cluster that it
@@ -161,16 +124,8 @@ fn new_record(me: MemberIdentity, origin: &str) -> BootstrapRecord {
 #[doc(hidden)]
 #[must_use]
 pub fn forced_from(data_dir: &Path) -> Option<(String, u64)> {
-    let (cluster_id, index) = origin(&bootstrap_token(data_dir)?)?;
-    Some((format!("{cluster_id:x}"), index))
-}
-
-/// The same two numbers, from the cluster's token.
-pub(crate) fn origin(token: &str) -> Option<(u64, u64)> {
-    let ["forced", _, cluster, index] = token.split('-').collect::<Vec<_>>()[..] else {
-        return None;
-    };
-    Some((u64::from_str_radix(cluster, 16).ok()?, index.parse().ok()?))
+    let Origin { cluster, index } = Origin::of_token(&bootstrap_token(data_dir)?)?;
+    Some((format!("{cluster:x}"), index))
 }
 
 /// Leaves a gap in the log for continuous backups: appends an empty entry, checkpoints it, and

@@ -6,5 +6,6 @@ pub(crate) mod directory;
 pub(crate) mod enrollment;
 pub(crate) mod force_new;
 pub(crate) mod local_state;
+pub(crate) mod origin;
 pub(crate) mod recovery;
 pub(crate) mod times;

@@ -22,24 +22,13 @@ pub(crate) fn recover(
     enrollment: Enrollment,
     options: &Options,
 ) -> Result<RecoveredState, StartError> {
-    let Enrollment {
-        bootstrap,
-        node,
-        ticket,
-        ..
-    } = enrollment;
+    let (bootstrap, node) = (enrollment.bootstrap.clone(), enrollment.node);
     data_dir.finish_restore(&bootstrap)?;
     let (opening, files) = recovery::recover(data_dir, options.wal, bootstrap, node, seed())?;
-    let mut membership = Membership::recovered(&opening.birth, &opening.store, &opening.entries);
-    if let Some(ticket) = &ticket
-        && ticket.membership.version() > membership.version()
-    {
-        membership.clone_from(&ticket.membership);
-    }
     Ok(RecoveredState {
+        membership: enrollment.membership(&opening.store, &opening.entries),
         opening,
-        membership,
-        ticket,
+        ticket: enrollment.ticket,
         files,
     })
 }

@@ -25,6 +25,7 @@ mod options;
 mod peer;
 mod port_watch;
 mod predecessor;
+pub(crate) mod probe;
 mod query;
 mod queue;
 mod refusal;

@@ -165,6 +165,10 @@ impl Failure {
         Self::Refused(Refusal::new(reason, message))
     }
 
+    pub(super) fn starting() -> Self {
+        Self::Lost("the peer is still starting, or busy with other handshakes".to_owned())
+    }
+
     pub(super) fn malformed(message: impl Into<String>) -> Self {
         Self::refused(Reason::Malformed, message)
     }
@@ -184,7 +188,7 @@ impl From<ConnectionError> for Failure {
             ConnectionError::ConnectionClosed(close)
                 if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
             {
-                Self::Lost("the peer is still starting, or busy with other handshakes".to_owned())
+                Self::starting()
             }
             ConnectionError::ConnectionClosed(close) => {
                 let text = String::from_utf8_lossy(&close.reason);

@@ -60,7 +60,7 @@ pub struct Rendezvous {
 pub struct RendezvousDialer(Arc<Shared>);
 
 #[derive(Debug)]
-struct Shared {
+pub(super) struct Shared {
     limits: Limits,
     credentials: Credentials,
     /// A throwaway identity that signs the hellos. The member later gets its own.
@@ -103,10 +103,8 @@ impl Rendezvous {
         tls_options: PeerTlsOptions,
         status: String,
     ) -> Result<Self, StartError> {
-        let credentials =
-            Credentials::load(tls, tls_options).map_err(|what| StartError::PeerTls { what })?;
-        let limits = Limits::default();
-        let config = endpoint::server_config(credentials.configs().server, &limits);
+        let shared = Arc::new(Shared::new(name, tls, tls_options, status)?);
+        let config = endpoint::server_config(shared.credentials.configs().server, &shared.limits);
         let listen = |socket: UdpSocket| {
             let address = socket.local_addr().unwrap_or(addresses[0]);
             let (config, runtime) = (Some(config.clone()), Arc::new(TokioRuntime));
@@ -115,15 +113,6 @@ impl Rendezvous {
         };
         let endpoints = socket::listen(addresses)?.into_iter().map(listen);
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
-        let shared = Arc::new(Shared {
-            limits,
-            credentials,
-            identity: Identity::generate(),
-            names: DnsCache::default(),
-            dialing: endpoint::dialing(),
-            name: name.to_owned(),
-            status: Mutex::new(status),
-        });
         let (queue, transfers) = mpsc::channel(TRANSFERS_MAX);
         let mut accepting = JoinSet::new();
         for endpoint in &endpoints {
@@ -230,6 +219,24 @@ pub(super) fn status_in(hello: &Hello) -> Option<&str> {
 }
 
 impl Shared {
+    pub(super) fn new(
+        name: &str,
+        tls: PeerTls,
+        tls_options: PeerTlsOptions,
+        status: String,
+    ) -> Result<Self, StartError> {
+        let credentials = Credentials::load(tls, tls_options);
+        Ok(Self {
+            limits: Limits::default(),
+            credentials: credentials.map_err(|what| StartError::PeerTls { what })?,
+            identity: Identity::generate(),
+            names: DnsCache::default(),
+            dialing: endpoint::dialing(),
+            name: name.to_owned(),
+            status: Mutex::new(status),
+        })
+    }
+
     fn hello(&self) -> Hello {
         let status = lock(&self.status);
         Hello {
@@ -298,24 +305,38 @@ impl Shared {
         Err(error.unwrap_or_else(|| PeerError::of(&no_response())))
     }
 
+    pub(super) async fn connect(
+        &self,
+        host: &str,
+        address: SocketAddr,
+    ) -> Result<Connection, Failure> {
+        let (credentials, limits) = (&self.credentials, &self.limits);
+        dial::connect(
+            &self.dialing,
+            credentials,
+            limits,
+            host,
+            address,
+            Proof::Certificate,
+        )
+        .await
+    }
+
+    /// Sends the status, and returns the peer's hello.
+    pub(super) async fn exchange(&self, connection: &Connection) -> Result<Hello, Failure> {
+        let own = self.hello();
+        let hello = hello::exchange(connection, Role::Dialer, &own, &self.identity);
+        let hello = timeout(self.limits.hello_timeout, hello).await;
+        hello.map_err(|_| no_response())?
+    }
+
     async fn dial_address(
         &self,
         host: &str,
         address: SocketAddr,
     ) -> Result<(Connection, PeerPhase), Failure> {
-        let connection = dial::connect(
-            &self.dialing,
-            &self.credentials,
-            &self.limits,
-            host,
-            address,
-            Proof::Certificate,
-        )
-        .await?;
-        let own = self.hello();
-        let hello = hello::exchange(&connection, Role::Dialer, &own, &self.identity);
-        let hello = timeout(self.limits.hello_timeout, hello).await;
-        let phase = match hello.map_err(|_| no_response())? {
+        let connection = self.connect(host, address).await?;
+        let phase = match self.exchange(&connection).await {
             Ok(hello) => match (status_in(&hello), hello.cluster) {
                 (Some(status), _) => PeerPhase::Rendezvous(status.to_owned()),
                 (None, Some(_)) => PeerPhase::Initialized,

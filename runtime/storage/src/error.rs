@@ -72,9 +72,10 @@ pub enum StartError {
     },
     /// The cluster knows this member with another data directory. Remove it and add it again.
     #[error(
-        "member {member} has already been bootstrapped with another data directory; this one was \
-         wiped or replaced. Run `member remove` for the old {member}, then `member add`, and \
-         start with --initial-cluster-state existing"
+        "member {member} has already been bootstrapped with another data directory. Look for that \
+         one first: check --data-dir, the working directory and the mounts, for which `quorate \
+         --dry-run` prints the path in use. Only if it was wiped or replaced: Run `member remove` \
+         for the old {member}, then `member add`, and start with --initial-cluster-state existing"
     )]
     NotFounded {
         /// This member's name.
@@ -186,7 +187,7 @@ pub struct Damage {
 /// The advice for corruption of a file that the member cannot start without.
 pub(crate) const RESTORE: &str = "Nothing was changed. Restore a backup with `quoratectl snapshot \
     restore`, or, in a cluster of several members, remove this member and add it again with an \
-    empty directory";
+    empty directory. Stop its service before you move any file, or it may restart empty";
 
 impl Damage {
     /// Corruption that requires restoring a backup or replacing the member.

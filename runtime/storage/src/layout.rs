@@ -9,6 +9,7 @@
 //! ticket         the ID and first membership of a member that joined later
 //! force-new-cluster  present while `--force-new-cluster` changes the directory
 //! forced         present if the last start had `--force-new-cluster`
+//! last-start     where and how the member last started, by which a copy is recognized
 //! replaced       present once another cluster has replaced this one; prevents a start
 //! CURRENT        the current generation of tables
 //! purged         the log index of the last purge that this member has finished
@@ -59,8 +60,10 @@ pub const HISTORY: &str = "history";
 pub const INCOMING: &str = "incoming";
 /// Says that the last start had `--force-new-cluster`. An operator may delete it.
 pub const FORCED: &str = "forced";
-/// Names the cluster that has replaced this one. An operator may delete it.
+/// Names the cluster that has replaced this one.
 pub const REPLACED: &str = "replaced";
+/// Says where and how the member last started. An operator may delete it.
+pub const LAST_START: &str = "last-start";
 const CURRENT: &str = "CURRENT";
 const PURGED: &str = "purged";
 const TABLES: &str = "tables.";
@@ -91,12 +94,14 @@ impl Layout {
     }
 
     /// Begins to watch the directory of a starting member, and copies its small files to memory.
-    /// They are those that have a valid checksum for their name, except for [`FORCED`].
+    /// They are those that have a valid checksum for their name, except for those that an operator
+    /// may delete.
     pub(crate) fn watch(&self) {
         self.disk.anchor(ANCHORS.map(|name| self.path.join(name)));
         let root = self.root();
         let mut names = root.list().unwrap_or_default();
-        names.retain(|it| it != FORCED && root.len(it).is_ok_and(|len| len <= SMALL_BYTES_MAX));
+        names.retain(|it| it != FORCED && it != LAST_START);
+        names.retain(|it| root.len(it).is_ok_and(|len| len <= SMALL_BYTES_MAX));
         let copy = |name: String| Some((name.clone(), metadata_file::load(&root, &name).ok()?));
         *lock(&self.copies) = names.into_iter().filter_map(copy).collect();
     }

@@ -2,8 +2,7 @@
 //!
 //! Nothing else in the directory changes, because it may have the only copy of the last writes.
 
-use std::io;
-
+use quorate_core::start::Replacement;
 use serde::{Deserialize, Serialize};
 
 use crate::error::StartError;
@@ -35,32 +34,20 @@ pub fn mark(layout: &Layout, successor: &Successor) -> Result<(), StartError> {
     layout.with_reserve(|| layout.store(REPLACED, successor))
 }
 
-/// Fails if the file exists, even if it is corrupt.
-pub fn check(layout: &Layout) -> Result<(), StartError> {
+/// The record, if the file exists. A corrupt one counts too.
+pub fn read(layout: &Layout) -> Result<Option<Replacement>, StartError> {
     if !layout.has(REPLACED)? {
-        return Ok(());
+        return Ok(None);
     }
-    let cause = io::Error::other(explain(layout.load(REPLACED).ok().as_ref()));
-    Err(StartError::io("start on", layout.path(), cause))
+    let successor = layout.load::<Successor>(REPLACED);
+    Ok(Some(successor.as_ref().map(describe).unwrap_or_default()))
 }
 
-/// The error text, with the operator's choices. `None` is a successor whose file is unreadable.
+/// A successor as the decision to start sees it.
 #[must_use]
-pub fn explain(successor: Option<&Successor>) -> String {
-    let successor = successor.map_or_else(
-        || "another cluster".to_owned(),
-        |it| {
-            format!(
-                "cluster {:x}, started by {:?},",
-                it.cluster_id, it.initial_member
-            )
-        },
-    );
-    format!(
-        "{successor} has replaced this member's cluster. The data is kept, and may have writes \
-         that the new cluster lacks: save them with `quoratectl snapshot save --data-dir DIR \
-         FILE`. To join the new cluster, move the data directory away and run `member add` there. \
-         To undo the replacement, stop the new cluster and delete the file `{REPLACED}` in each \
-         old member's data directory"
-    )
+pub fn describe(successor: &Successor) -> Replacement {
+    let mut replacement = Replacement::default();
+    replacement.cluster_id = Some(successor.cluster_id);
+    replacement.initial_member = successor.initial_member.clone();
+    replacement
 }

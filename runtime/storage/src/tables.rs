@@ -36,6 +36,12 @@ impl Tables {
         Self::open_rows(directory, Compaction::Background, values)
     }
 
+    /// Like [`Tables::open`], without compactions, for tables that are only read.
+    pub fn open_paused(disk: &Disk, directory: &Path) -> Result<Self, TablesError> {
+        let values = Arc::new(Values::open(disk, directory)?);
+        Self::open_rows(directory, Compaction::Paused, values)
+    }
+
     /// Opens existing tables, and fails if their files are gone. Creating empty ones would lose
     /// data: checkpoints would succeed without the earlier rows, and the WAL would be trimmed.
     pub(crate) fn open_existing(

@@ -156,6 +156,11 @@ impl Cluster {
         found.check_urls().map(|()| found)
     }
 
+    /// Whether a new member becomes a proxy if discovery finds the cluster full.
+    pub(crate) const fn falls_back_to_proxy(&self) -> bool {
+        matches!(self.way, BootstrapMethod::Discovery { or_exit: false, .. })
+    }
+
     /// The scheme of the peer URLs: `http` or `https`.
     #[must_use]
     pub fn scheme(&self) -> &'static str {

@@ -115,6 +115,13 @@ impl Options {
         (self.cluster.extended.as_ref()).expect("a program gets a cluster only within options")
     }
 
+    /// Whether `--dry-run` is set, so that the program is to call
+    /// [`dry_run`](crate::server::dry_run) instead of starting.
+    #[must_use]
+    pub const fn is_dry_run(&self) -> bool {
+        self.extended().parsed.is_dry_run
+    }
+
     /// Leaves SIGHUP to the embedding program. Changed certificates are still reloaded.
     #[doc(hidden)]
     pub const fn ignore_sighup(&mut self) {

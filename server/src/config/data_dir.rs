@@ -1,27 +1,38 @@
-//! Finds etcd's data directory, and prevents starting with an empty store while the data is in
-//! another directory. etcd ignores flags and variables when it has a configuration file, its
-//! default directory is `NAME.etcd`, and its image has another working directory.
+//! Chooses the data directory, and lists the other places where the member's data may be.
+//!
+//! etcd ignores flags and variables when it has a configuration file, its default directory is
+//! `NAME.etcd`, and its image has another working directory. And a configuration file may be used
+//! from several working directories, or by hand as well as by a service.
 
+use std::ffi::OsStr;
 use std::fs;
-use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{self, Path, PathBuf};
 
-use quorate_runtime::is_formatted;
-use tracing::warn;
+use quorate_runtime::{DirectoryState, is_formatted};
 
-use super::UsageError;
 use super::flags::{Flags, Layer};
 use super::warnings::Warnings;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Bypassed {
-    path: PathBuf,
-    reason: String,
+/// The name of the configuration file in a folder from `quoratectl init`.
+const INIT_FILE: &str = "quorate.yaml";
+
+/// Where the manual installs that file for the packaged unit, and that unit's data directory.
+const SERVICE_FILE: &str = "/etc/quorate/quorate.yaml";
+const SERVICE_DATA_DIR: &str = "/var/lib/quorate";
+
+/// A directory that the member does not use, but might have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Bypassed {
+    pub(crate) path: PathBuf,
+    pub(crate) reason: String,
     /// Whether the command line overrides this directory. Several members share one configuration
     /// file that way, so quorate's data in the directory does not indicate a mistake.
-    is_deliberate: bool,
-    /// Whether it is in `--etcd-working-dir`, where an unreadable directory counts as holding data.
-    is_in_volume: bool,
+    pub(crate) is_deliberate: bool,
+    /// Whether it is in `--etcd-working-dir`.
+    pub(crate) is_in_volume: bool,
+    /// Whether it counts as holding data if this user may not read it.
+    pub(crate) is_likely: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,17 +87,27 @@ impl EtcdData {
     }
 }
 
-/// The data directory. Without `--data-dir` it is `NAME.quorate`, unless only etcd's default holds
-/// quorate's data, as after `etcdutl snapshot restore`.
+/// The data directory. Without `--data-dir` it is `NAME.quorate`, unless quorate's data is only in
+/// etcd's default, as after `etcdutl snapshot restore`, or only beside the configuration file.
 pub(super) fn resolve(flags: &Flags, name: &str) -> PathBuf {
     flags.path("data-dir").unwrap_or_else(|| {
         let (own, etcd) = (PathBuf::from(format!("{name}.quorate")), etcd_path(flags));
         if is_formatted(&etcd) && !is_formatted(&own) {
-            etcd
-        } else {
-            own
+            return etcd;
         }
+        let beside = flags.path("config-file").map(|it| it.with_file_name(&own));
+        // If etcd's directory exists, the member may be running on a conversion of it.
+        let beside = beside.filter(|it| holds_member(it) && !holds_member(&own) && !etcd.exists());
+        beside.unwrap_or(own)
     })
+}
+
+/// The file that remembers the data directory of a member from `init`. Its configuration names
+/// none, and works from every working directory.
+pub(super) fn note(flags: &Flags) -> Option<PathBuf> {
+    let file = flags.path("config-file")?;
+    (file.ends_with(INIT_FILE) && flags.in_layer("data-dir", Layer::File).is_none())
+        .then(|| file.with_file_name(format!("{INIT_FILE}.{}.data-dir", flags.text("name"))))
 }
 
 /// `--data-dir`, unless it is only the default of an image or a service unit.
@@ -123,7 +144,7 @@ pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
             path,
             reason,
             is_deliberate,
-            is_in_volume: false,
+            ..Bypassed::default()
         });
     };
     for setting in flags.overridden("data-dir") {
@@ -167,87 +188,70 @@ pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
     let candidates = candidates
         .chain(working_dir.clone())
         .chain(default_dir(flags));
-    found.extend(candidates.map(|path| Bypassed {
-        is_in_volume: working_dir.as_ref().is_some_and(|it| path.starts_with(it)),
-        path,
-        reason: "where etcd keeps it".to_owned(),
-        is_deliberate: false,
+    found.extend(candidates.map(|path| {
+        let is_in_volume = working_dir.as_ref().is_some_and(|it| path.starts_with(it));
+        Bypassed {
+            path,
+            reason: "where etcd keeps it".to_owned(),
+            is_deliberate: false,
+            is_in_volume,
+            is_likely: is_in_volume,
+        }
     }));
     found.extend(relocated);
+    found.extend(used_with_same_file(flags));
     found
 }
 
-pub(super) fn check(data_dir: &Path, bypassed: &[Bypassed]) -> Result<(), UsageError> {
-    // etcd's data in our own directory is refused when the directory is opened.
-    if is_formatted(data_dir) || holds_etcd_data(data_dir) {
-        return Ok(());
-    }
-    for Bypassed {
+/// Where other starts with this configuration file have kept their data, or would have.
+fn used_with_same_file(flags: &Flags) -> Vec<Bypassed> {
+    let is_deliberate = flags.in_layer("data-dir", Layer::CommandLine).is_some();
+    let Some(file) = flags.path("config-file").filter(|_| !is_deliberate) else {
+        return Vec::new();
+    };
+    let entry = |path, reason: &str, is_likely| Bypassed {
         path,
-        reason,
-        is_deliberate,
-        is_in_volume,
-    } in bypassed
+        reason: reason.to_owned(),
+        is_likely,
+        ..Bypassed::default()
+    };
+    let named = match flags.in_layer("data-dir", Layer::File) {
+        Some(setting) => PathBuf::from(&setting.value),
+        None => format!("{}.quorate", flags.text("name")).into(),
+    };
+    let beside = file.with_file_name(named);
+    let mut found = vec![entry(beside, "beside the configuration file", false)];
+    let Some(note) = note(flags) else {
+        return found;
+    };
+    let reason = format!(
+        "an earlier start has used it, says {}; delete that file if the data is gone",
+        note.display()
+    );
+    let noted = fs::read(&note).unwrap_or_default();
+    for line in noted.split(|&it| it == b'\n').filter(|it| !it.is_empty()) {
+        found.push(entry(OsStr::from_bytes(line).into(), &reason, true));
+    }
+    // The service may not write the note.
+    if chosen_dir(flags).is_none()
+        && path::absolute(file).is_ok_and(|it| it == *Path::new(SERVICE_FILE))
     {
-        let (owner, fix) = if holds_etcd_data(path) {
-            (
-                "etcd",
-                "import it first: make it the data directory, and pass --import-etcd-data",
-            )
-        } else if is_formatted(path) && !is_deliberate {
-            ("quorate", "make it the data directory")
-        } else {
-            match fs::read_dir(path).map_err(|error| error.kind()) {
-                Err(ErrorKind::PermissionDenied) if *is_in_volume => {
-                    ("unreadable", "run as the user that owns it")
-                }
-                Ok(_)
-                | Err(
-                    ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied,
-                ) => continue,
-                Err(_) => ("unreadable", "repair the disk, the mount or the link"),
-            }
-        };
-        return Err(UsageError::new(format!(
-            "refusing to start with an empty store in {}: {} holds {owner} data ({reason}). To \
-             keep that data, {fix}. To start empty, move it away, or set data-dir to the new \
-             directory in every place, including any configuration file",
-            data_dir.display(),
-            path.display()
-        )));
+        found.push(entry(
+            SERVICE_DATA_DIR.into(),
+            "where the service keeps it",
+            true,
+        ));
     }
-    if let Some(Bypassed { path, .. }) = bypassed.iter().find(|it| it.is_in_volume) {
-        warn!(
-            "the data directory {} is outside the volume that etcd would use; to keep the data \
-             there, set --data-dir to {}",
-            data_dir.display(),
-            path.display()
-        );
-    }
-    Ok(())
+    found
+}
+
+/// Whether it has more than the files that formatting creates. A corrupt directory may have.
+pub(crate) fn holds_member(path: &Path) -> bool {
+    let is_blank = |it: DirectoryState| it.bootstrap_token.is_none() && !it.is_restored;
+    is_formatted(path) && !DirectoryState::read(path).is_ok_and(is_blank)
 }
 
 /// Early versions had `snap` and `wal` at the top level instead of below `member`.
-fn holds_etcd_data(path: &Path) -> bool {
+pub(crate) fn holds_etcd_data(path: &Path) -> bool {
     path.join("member").is_dir() || path.join("snap").is_dir() && path.join("wal").is_dir()
-}
-
-#[cfg(all(test, unix))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_unreadable_bypassed_directory_is_not_treated_as_absent() {
-        let root = tempfile::tempdir().unwrap();
-        let bypassed = [Bypassed {
-            path: root.path().join("default.etcd"),
-            reason: String::new(),
-            is_deliberate: false,
-            is_in_volume: false,
-        }];
-        let check = || check(&root.path().join("new"), &bypassed);
-        check().unwrap();
-        std::os::unix::fs::symlink(&bypassed[0].path, &bypassed[0].path).unwrap();
-        assert!(check().unwrap_err().to_string().contains("unreadable"));
-    }
 }

@@ -21,7 +21,7 @@ pub(super) fn read(
         };
         if let Some(flag) = table::find(&name) {
             // Container images use ETCD_VERSION for their own version. Empty means unset.
-            if !matches!(flag.current_name(), "version" | "help") && !value.is_empty() {
+            if !matches!(flag.current_name(), "version" | "help" | "dry-run") && !value.is_empty() {
                 given.push(Setting {
                     flag,
                     value,

@@ -244,7 +244,10 @@ fn boolean(text: &str) -> Option<bool> {
 }
 
 fn can_be_in_a_file(flag: &Flag) -> bool {
-    !matches!(flag.current_name(), "config-file" | "help" | "version")
+    !matches!(
+        flag.current_name(),
+        "config-file" | "help" | "version" | "dry-run"
+    )
 }
 
 /// Whether a line looks like `ETCD_NAME=value`, as in the `/etc/etcd/etcd.conf` of etcd packages.

@@ -45,6 +45,7 @@ pub use access::{Hosts, Origins};
 pub use cluster::{BootstrapMethod, Cluster, parse_members};
 pub(crate) use command_line::mask_secrets;
 pub use compat::{Extended, Options};
+pub(crate) use data_dir::{Bypassed, holds_etcd_data, holds_member};
 pub(crate) use discovery::DiscoveryOptions;
 pub(crate) use hash_check::HashCheckOptions;
 pub use help::ETCD_VERSION;

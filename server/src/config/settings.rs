@@ -106,6 +106,9 @@ pub(crate) struct Settings {
     pub(crate) warnings: Vec<String>,
     /// Whether this member keeps its data but becomes the only member of a new cluster.
     pub(crate) force_new_cluster: bool,
+    /// Whether that is for another member to do, which shares these flags.
+    pub(crate) forces_another_member: bool,
+    pub(crate) is_dry_run: bool,
     pub(crate) replaces_cluster: Option<u64>,
     pub(crate) bump_revision: Option<u64>,
     /// The highest cluster format that this member agrees to activate.
@@ -114,7 +117,10 @@ pub(crate) struct Settings {
     pub(crate) peer_tls: PeerTlsOptions,
     /// The TLS versions for TCP listeners and for a proxy's connections.
     pub(crate) tls_versions: Vec<&'static SupportedProtocolVersion>,
-    pub(super) bypassed: Vec<Bypassed>,
+    /// Other directories in which this member's data may be.
+    pub(crate) bypassed: Vec<Bypassed>,
+    /// The file that remembers the data directory of a member from `quoratectl init`.
+    pub(crate) data_dir_note: Option<PathBuf>,
     pub(crate) etcd_data: EtcdData,
     pub(crate) handles_sighup: bool,
     /// The quota for live data in bytes, unless it is disabled.
@@ -183,6 +189,11 @@ impl Settings {
         quorate_client::Trust { pair, trusted_ca }
     }
 
+    /// The path of a proxy's saved member list. Its location and format are those of etcd's proxy.
+    pub(crate) fn proxy_members_path(&self) -> PathBuf {
+        self.data_dir.join("proxy/cluster")
+    }
+
     /// Applies the flags to the cluster-wide settings `known`. Unset flags keep the current value,
     /// so that this member does not undo another member's flags.
     pub(crate) fn history_limits(&self, known: &store::Settings) -> store::Settings {
@@ -192,10 +203,6 @@ impl Settings {
             history_events: self.history_events.unwrap_or(known.history_events),
             ..known.clone()
         }
-    }
-
-    pub(crate) fn check_data_dir(&self) -> Result<(), UsageError> {
-        data_dir::check(&self.data_dir, &self.bypassed)
     }
 
     pub(super) fn check(flags: &Flags, warnings: &mut Warnings) -> Result<Self, UsageError> {
@@ -262,6 +269,9 @@ impl Settings {
             force_new_cluster: flags.is_on("force-new-cluster")
                 || flags.is_given("force-new-cluster-on")
                     && flags.text("force-new-cluster-on") == flags.text("name"),
+            forces_another_member: flags.is_given("force-new-cluster-on")
+                && flags.text("force-new-cluster-on") != flags.text("name"),
+            is_dry_run: flags.is_on("dry-run"),
             replaces_cluster: flags.read_given("replaces-cluster", values::cluster_id)?,
             bump_revision: (flags.is_given("bump-revision"))
                 .then(|| flags.number("bump-revision", values::count, 0..=BUMP_MAX))
@@ -270,6 +280,7 @@ impl Settings {
             peer_tls: tls::peer_options(flags)?,
             tls_versions: tls::versions(flags)?,
             bypassed: data_dir::bypassed(flags),
+            data_dir_note: data_dir::note(flags),
             etcd_data: EtcdData::new(flags, warnings),
             handles_sighup: true,
             quota_bytes: match quota {

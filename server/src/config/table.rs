@@ -540,6 +540,9 @@ const OTHERS: &[Flag] = &[
 const REST: &[Flag] = &[
     flag(Supported, "config-file", "FILE", "",
         "YAML or TOML file with flag names as keys; flags and environment variables override it."),
+    flag(Own, "dry-run", "", "false",
+        "Print how this member would start, and on which data directory; change nothing, and exit \
+         with 1 if it would refuse. Only on the command line."),
     flag(Supported, "help", "", "false", "Print this help."),
     flag(Supported, "version", "", "false",
         "Print quorate's version and the etcd version it reports to clients."),

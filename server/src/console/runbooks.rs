@@ -23,6 +23,7 @@ pub(crate) const PAGES: &[(&str, &str)] = pages![
     "releases.md",
     "security.md",
     "standby.md",
+    "starting.md",
     "troubleshooting.md",
     "undo.md",
 ];

@@ -1,9 +1,6 @@
-//! Decides at startup whether to convert, ignore or refuse etcd's data, by comparing it with the
-//! [`Receipt`]. A *provisional* receipt lies in the converted directory, and takes precedence until
-//! the member has started and stored the final one.
-//!
-//! Invariants: a member never starts silently beside etcd data that it has not converted, and data
-//! from which a cluster was formed is not converted again.
+//! Gathers the facts about etcd's data at startup, by comparing it with the [`Receipt`]. A
+//! *provisional* receipt lies in the converted directory, and takes precedence until the member has
+//! started and stored the final one.
 
 use std::fmt::Display;
 use std::fs;
@@ -12,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use quorate_backup::etcd::{self, CONVERTED};
+use quorate_core::start::{Conversion, EtcdData, EtcdDirectory};
 use quorate_runtime::DirectoryState;
 use quorate_util::files;
 use tracing::warn;
@@ -20,44 +18,15 @@ use super::convert::{self, TRANSACTION};
 use super::receipt::{Fingerprint, PROVISIONAL_RECEIPT, RECEIPT, Receipt};
 use crate::config::{Settings, UsageError};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Task {
-    Convert,
-    /// Compare the converted copy with those of the other members.
-    Agree,
-    /// Start on the converted directory as it is.
-    Open,
-    /// Leave etcd's data alone, and join the cluster that was formed from it.
-    Join,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum EtcdData {
-    Absent,
-    Same,
-    /// The data differs, or there is no record of it.
-    Changed,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Subdirectory {
-    Absent,
-    /// Converted, and no other member relies on it yet.
-    Converted,
-    /// Bootstrap has begun, so the other members may have formed the cluster with this data.
-    Bootstrapping,
-    /// Created empty, to join a running cluster.
-    Joining,
-    /// It has been part of a cluster, or was restored by `quoratectl`, and is never replaced.
-    Initialized,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refusal {
-    /// etcd's data has changed since it was converted, so each side may have writes of its own.
-    Diverged,
-    /// A cluster was already formed from this data, which lacks that cluster's later writes.
-    AlreadyConverted,
+/// What a start finds of etcd.
+#[derive(Default)]
+pub(crate) struct Found {
+    pub(crate) facts: Option<EtcdDirectory>,
+    /// Set if the member is to run in a subdirectory of this directory of etcd.
+    pub(super) host: Option<PathBuf>,
+    /// To be stored once the member has started.
+    pub(crate) receipt: PendingReceipt,
+    pub(crate) warnings: Vec<String>,
 }
 
 #[derive(Default)]
@@ -67,30 +36,26 @@ pub(crate) struct PendingReceipt {
     etcd_data: Option<Fingerprint>,
 }
 
-pub(super) fn inspect(
-    settings: &Settings,
-    state: &DirectoryState,
-) -> Result<(Option<(PathBuf, Task)>, PendingReceipt), UsageError> {
-    let flags = &settings.etcd_data;
-    if settings.proxy.is_wanted {
-        return Ok((None, PendingReceipt::default()));
+/// Changes nothing. `is_formatted` is about `--data-dir`.
+pub(crate) fn inspect(settings: &Settings, is_formatted: bool) -> Result<Found, UsageError> {
+    if is_formatted {
+        return inspect_own(settings);
     }
-    if state.is_formatted {
-        return Ok((None, inspect_own(settings)?));
-    }
-    for etcd_dir in [&settings.data_dir].into_iter().chain(&flags.default_dir) {
-        if let Some((task, receipt)) = inspect_etcd(etcd_dir, settings)? {
-            return Ok((Some((etcd_dir.clone(), task)), receipt));
+    for etcd_dir in [&settings.data_dir]
+        .into_iter()
+        .chain(&settings.etcd_data.default_dir)
+    {
+        if let Some(found) = inspect_etcd(etcd_dir, settings)? {
+            return Ok(found);
         }
     }
-    let receipt = PendingReceipt {
-        directory: Some(settings.data_dir.clone()),
-        etcd_data: None,
-    };
-    Ok((None, receipt))
+    Ok(Found {
+        receipt: PendingReceipt::new(&settings.data_dir, None, None),
+        ..Found::default()
+    })
 }
 
-fn inspect_own(settings: &Settings) -> Result<PendingReceipt, UsageError> {
+fn inspect_own(settings: &Settings) -> Result<Found, UsageError> {
     let (data_dir, flags) = (&settings.data_dir, &settings.etcd_data);
     // Besides `data_dir`, look at etcd's default directory. An unrelated etcd may be running there,
     // so its data counts only if it is a restored snapshot that has never been started.
@@ -110,37 +75,34 @@ fn inspect_own(settings: &Settings) -> Result<PendingReceipt, UsageError> {
         Err(error) => return Err(unreadable(&path, error)),
     };
     let found = fingerprint(etcd_dir, receipt.as_ref())?;
-    if let Some(found) = &found {
-        let (member, data_dir_name) = (etcd_dir.join("member"), data_dir.display());
-        let fix = format!(
-            "To keep quorate's data, move {} away. To use etcd's, move quorate's files out of \
-             {data_dir_name} on every member, and start with --import-etcd-data",
-            member.display()
-        );
-        let is_known = match &receipt {
-            Some(receipt) => receipt.covers(found),
-            None => !is_newer(found, data_dir),
-        };
-        if !is_known {
-            return Err(UsageError::new(format!(
-                "{} was restored or used by etcd after quorate's data in {data_dir_name} was \
-                 written, and starting would ignore it. {fix}",
-                member.display()
-            )));
-        }
-        warn!(
-            "ignoring etcd's data in {}, which is older than quorate's. {fix}",
-            member.display()
-        );
-    }
-    Ok(PendingReceipt::new(data_dir, receipt.as_ref(), found))
+    let mut facts = EtcdDirectory::default();
+    facts.path = etcd_dir.display().to_string();
+    facts.conversion = Conversion::Unused;
+    facts.data = match (&found, &receipt) {
+        (None, _) => EtcdData::Absent,
+        (Some(found), Some(receipt)) if receipt.covers(found) => EtcdData::Same,
+        (Some(found), None) if !is_newer(found, data_dir) => EtcdData::Same,
+        (Some(_), _) => EtcdData::Changed,
+    };
+    let warning = (facts.data == EtcdData::Same).then(|| {
+        format!(
+            "ignoring etcd's data in {member}, which is older than quorate's. To keep quorate's \
+             data, move {member} away. To use etcd's, move quorate's files out of {} on every \
+             member, and start with --import-etcd-data",
+            data_dir.display(),
+            member = etcd_dir.join("member").display()
+        )
+    });
+    Ok(Found {
+        facts: Some(facts),
+        host: None,
+        receipt: PendingReceipt::new(data_dir, receipt.as_ref(), found),
+        warnings: Vec::from_iter(warning),
+    })
 }
 
-/// Checks a directory that is or was etcd's. Returns `None` if there is no task for it.
-fn inspect_etcd(
-    etcd_dir: &Path,
-    settings: &Settings,
-) -> Result<Option<(Task, PendingReceipt)>, UsageError> {
+/// Checks a directory that is or was etcd's. Returns `None` unless the member is to run in it.
+fn inspect_etcd(etcd_dir: &Path, settings: &Settings) -> Result<Option<Found>, UsageError> {
     let flags = &settings.etcd_data;
     let converted = etcd_dir.join(CONVERTED);
     // The slash excludes a file of that name.
@@ -150,8 +112,10 @@ fn inspect_etcd(
         return Ok(None);
     }
     let state = DirectoryState::read(&converted).map_err(|it| UsageError::new(it.to_string()))?;
-    let subdirectory = Subdirectory::of(&state, was_converted);
-    if !has_member && subdirectory == Subdirectory::Absent {
+    let (mut facts, mut warnings) = (EtcdDirectory::default(), Vec::new());
+    facts.path = etcd_dir.display().to_string();
+    facts.conversion = conversion(&state, was_converted);
+    if !has_member && facts.conversion == Conversion::Absent {
         return Ok(None);
     }
     let load = |path: PathBuf| Receipt::load(&path).map_err(|error| unreadable(&path, error));
@@ -159,58 +123,27 @@ fn inspect_etcd(
     let stored = load(etcd_dir.join(RECEIPT))?;
     let receipt = provisional.as_ref().or(stored.as_ref());
     let found = fingerprint(etcd_dir, receipt)?;
-    let etcd_data = match (&found, receipt) {
+    facts.data = match (&found, receipt) {
         (None, _) => EtcdData::Absent,
         (Some(found), Some(receipt)) if receipt.covers(found) => EtcdData::Same,
         (Some(_), Some(_)) => EtcdData::Changed,
-        (Some(found), None) => compare_without_receipt(etcd_dir, &state, found, settings)?,
+        (Some(found), None) => {
+            compare_without_receipt(etcd_dir, &state, found, settings, &mut warnings)?
+        }
     };
     // Restoring a snapshot that quorate wrote needs no `--import-etcd-data`.
-    let may_convert = flags.converts
-        || subdirectory != Subdirectory::Initialized
+    facts.may_convert = flags.converts
+        || facts.conversion != Conversion::Initialized
             && settings.cluster.statefulset.is_none()
             && etcd::is_own_snapshot(etcd_dir)
             && etcd::is_unused_restore(etcd_dir, flags.wal_dir.as_deref());
-    let may_join = !settings.cluster.may_format;
-    let name = etcd_dir.display();
-    match decide(subdirectory, etcd_data, may_convert, may_join) {
-        Ok(task) => {
-            let stored = stored.as_ref().filter(|_| provisional.is_none());
-            Ok(task.map(|task| (task, PendingReceipt::new(etcd_dir, stored, found))))
-        }
-        Err(Refusal::Diverged) => Err(UsageError::new(format!(
-            "etcd has run in {name}, or its subdirectory `member` was restored, since quorate \
-             converted it, so the two have diverged. On every member, move away either `member` \
-             to keep quorate's data, or `{CONVERTED}` to convert etcd's data with \
-             --import-etcd-data"
-        ))),
-        Err(Refusal::AlreadyConverted) => Err(UsageError::new(format!(
-            "a cluster was already formed from etcd's data in {name}, which lacks all later \
-             writes. To replace this member, run `member remove` and `member add`, and start it \
-             with --initial-cluster-state existing. To go back to etcd's data, delete \
-             `{CONVERTED}` and `{RECEIPT}` in that directory on every member"
-        ))),
-    }
-}
-
-/// `None` leads to the usual startup of a new member, which refuses etcd's data.
-const fn decide(
-    subdirectory: Subdirectory,
-    etcd_data: EtcdData,
-    may_convert: bool,
-    may_join: bool,
-) -> Result<Option<Task>, Refusal> {
-    use EtcdData::{Absent, Changed, Same};
-    use Subdirectory::{Bootstrapping, Converted, Initialized, Joining};
-
-    Ok(Some(match (subdirectory, etcd_data) {
-        (Initialized, Changed) => return Err(Refusal::Diverged),
-        (Initialized | Bootstrapping, Absent | Same) => Task::Open,
-        (Converted, Absent | Same) => Task::Agree,
-        (Subdirectory::Absent, Same) | (Joining, Absent | Same) if may_join => Task::Join,
-        (Subdirectory::Absent | Joining, Same) => return Err(Refusal::AlreadyConverted),
-        _ if may_convert => Task::Convert,
-        _ => return Ok(None),
+    let stored = stored.as_ref().filter(|_| provisional.is_none());
+    let is_existing = !settings.cluster.may_format;
+    Ok(facts.hosts_member(is_existing).then(|| Found {
+        facts: Some(facts),
+        host: Some(etcd_dir.to_owned()),
+        receipt: PendingReceipt::new(etcd_dir, stored, found),
+        warnings,
     }))
 }
 
@@ -221,6 +154,7 @@ fn compare_without_receipt(
     state: &DirectoryState,
     found: &Fingerprint,
     settings: &Settings,
+    warnings: &mut Vec<String>,
 ) -> Result<EtcdData, UsageError> {
     let converted = etcd_dir.join(CONVERTED);
     let path = converted.join(TRANSACTION);
@@ -249,11 +183,11 @@ fn compare_without_receipt(
     if is_newer(found, &converted) && !has_converted_revision {
         return Ok(EtcdData::Changed);
     }
-    warn!(
+    warnings.push(format!(
         "ignoring etcd's data in {}, which was copied or restored after the conversion. To use it \
          instead of quorate's, move `{CONVERTED}` and `{RECEIPT}` away on every member",
         etcd_dir.join("member").display()
-    );
+    ));
     Ok(EtcdData::Same)
 }
 
@@ -298,19 +232,17 @@ fn unreadable(path: &Path, error: impl Display) -> UsageError {
     ))
 }
 
-impl Subdirectory {
-    const fn of(state: &DirectoryState, was_converted: bool) -> Self {
-        if !state.is_formatted {
-            Self::Absent
-        } else if state.is_initialized || state.is_restored && !was_converted {
-            Self::Initialized
-        } else if state.bootstrap_token.is_some() {
-            Self::Bootstrapping
-        } else if state.is_restored {
-            Self::Converted
-        } else {
-            Self::Joining
-        }
+const fn conversion(state: &DirectoryState, was_converted: bool) -> Conversion {
+    if !state.is_formatted {
+        Conversion::Absent
+    } else if state.is_initialized || state.is_restored && !was_converted {
+        Conversion::Initialized
+    } else if state.bootstrap_token.is_some() {
+        Conversion::Bootstrapping
+    } else if state.is_restored {
+        Conversion::Converted
+    } else {
+        Conversion::Joining
     }
 }
 

@@ -64,7 +64,7 @@ pub(super) struct Finder {
 
 impl Finder {
     pub(super) fn new(settings: &Settings) -> Self {
-        let saved_path = saved_members_path(&settings.data_dir);
+        let saved_path = settings.proxy_members_path();
         let known = match fs::read(&saved_path) {
             Ok(text) => serde_json::from_slice(&text).unwrap_or_else(|error| {
                 let path = saved_path.display();
@@ -186,11 +186,6 @@ impl Finder {
             Vec::new()
         })
     }
-}
-
-/// The path of the saved member list. Its location and format are those of etcd's proxy.
-pub(crate) fn saved_members_path(data_dir: &Path) -> PathBuf {
-    data_dir.join("proxy/cluster")
 }
 
 async fn query_all(client: &ApiClient, urls: Vec<String>) -> Result<ListedMembers, Vec<String>> {

@@ -47,7 +47,6 @@ use watches::Watches;
 
 #[doc(hidden)]
 pub use crate::http::body::{EventBody as Subscription, StreamedBody as Relayed};
-pub(crate) use discovery::saved_members_path;
 
 /// How long startup waits for the first member list before it serves clients anyway.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);

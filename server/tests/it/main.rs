@@ -34,6 +34,7 @@ mod proxy;
 mod released_data;
 mod repeated_kills;
 mod scenarios;
+mod start;
 mod step_aside;
 mod support;
 mod unknown_peers;

@@ -3,12 +3,14 @@
 use std::error::Error;
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::symlink;
+use std::path::{Path, absolute};
 
 use quorate_core::store::Store;
+use quorate_core::wal::{Recovered, Tail};
 use quorate_core::{BootstrapState, LogId};
 use quorate_storage::disk::FileSystem as _;
-use quorate_storage::layout::WAL;
+use quorate_storage::layout::{Layout, WAL};
 use quorate_storage::load::load_with;
 use quorate_storage::os::Os;
 use quorate_storage::tables::Tables;
@@ -89,13 +91,10 @@ fn read(path: &Path, lock: File, scratch: &Path) -> Result<LocalState, Box<dyn E
     let mut logs = [WAL, OLD].into_iter().map(|name| path.join(name));
     let log_path = (logs.find(|it| log_in(it).is_some())).unwrap_or_else(|| path.join(WAL));
     let log = read_log(&log_path).map_err(|error| error.to_string());
-    let is_log_complete = (log.as_ref())
-        .is_ok_and(|log| log.start == LogId::ZERO && log.damage.is_none() && log.held.is_none());
     let tables = data_dir.tables(data_dir.generation()?);
-    let store = match load_copy(&tables, &scratch.join("tables")) {
+    let store = match load_copy(&tables, &scratch.join("tables"), copy_file) {
         Ok(store) => store,
-        // A log that reaches back to the beginning replaces corrupt tables.
-        Err(_) if is_log_complete => Store::new(),
+        Err(_) if log.as_ref().is_ok_and(is_complete) => Store::new(),
         Err(error) => return Err(error.into()),
     };
     let tail = log.and_then(|log| {
@@ -124,7 +123,7 @@ fn read(path: &Path, lock: File, scratch: &Path) -> Result<LocalState, Box<dyn E
 }
 
 /// Keeps a member from starting while its directory is read. `None` if one is running.
-fn lock_shared(path: &Path) -> Result<Option<File>, Box<dyn Error>> {
+pub(super) fn lock_shared(path: &Path) -> Result<Option<File>, Box<dyn Error>> {
     // A copy of a directory may lack the lock file. No member runs there, or it would exist.
     let lock = path.join(LOCK);
     let has_lock = fs::exists(&lock).map_err(|error| StartError::io("stat", &lock, error))?;
@@ -137,34 +136,72 @@ fn lock_shared(path: &Path) -> Result<Option<File>, Box<dyn Error>> {
     }
 }
 
-fn load_copy(tables: &Path, copy: &Path) -> Result<Store, String> {
+/// The checkpoint and the rest of the log, as a start would find them. It needs next to no disk
+/// space, but the member must not be running.
+pub(super) fn peek(layout: &Layout, log: &Path) -> Result<(Store, Tail), Box<dyn Error>> {
+    // A container with a read-only root has only the second place.
+    let scratch = tempfile::tempdir().or_else(|_| tempfile::tempdir_in("/dev/shm"))?;
+    let log = read_log(log).map_err(|error| error.to_string())?;
+    let tables = layout.tables(layout.generation()?);
+    let store = match load_copy(&tables, &scratch.path().join("tables"), link_table) {
+        Err(_) if is_complete(&log) => Store::new(),
+        store => store?,
+    };
+    let tail = log.beside(store.applied(), false);
+    Ok((store, tail.map_err(|error| error.to_string())?))
+}
+
+/// A log that reaches back to the beginning replaces corrupt tables.
+fn is_complete(log: &Recovered) -> bool {
+    log.start == LogId::ZERO && log.damage.is_none() && log.held.is_none()
+}
+
+/// Makes the file at the first path available at the second.
+type Transfer = fn(&Path, &Path) -> io::Result<()>;
+
+/// Unlike `fs::copy`, this makes a writable copy of a read-only file.
+fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
+    io::copy(&mut File::open(from)?, &mut File::create(to)?).map(drop)
+}
+
+/// The table store never writes to an existing table, so a link does for those.
+fn link_table(from: &Path, to: &Path) -> io::Result<()> {
+    if from.parent().is_some_and(|it| it.ends_with("tables")) {
+        symlink(absolute(from)?, to)
+    } else {
+        copy_file(from, to)
+    }
+}
+
+fn load_copy(tables: &Path, copy: &Path, transfer: Transfer) -> Result<Store, String> {
     let (original, temporary) = (tables.display().to_string(), copy.display().to_string());
-    copy_tables(tables, copy)
+    copy_tables(tables, copy, transfer)
         .map_err(|error| format!("cannot copy {original} to {temporary}: {error}"))?;
     let disk = Os::disk();
     disk.verify_rows(copy)
         .map_err(|error| error.to_string().replace(&temporary, &original))?;
     let values = Values::open_read_only(&disk, tables).map_err(|error| error.to_string())?;
-    let opened = Tables::open(&disk, copy).map_err(|error| error.what);
+    let opened = Tables::open_paused(&disk, copy).map_err(|error| error.what);
     opened
         .and_then(|tables| load_with(&tables, &values))
         .map_err(|description| format!("{original}: {description}"))
 }
 
-/// Copies the tables without the value files, which are read in place, and without the journal,
-/// which is large but unused. `verify_rows` creates an empty one.
-fn copy_tables(from: &Path, to: &Path) -> io::Result<()> {
+/// Copies the tables without the value files, which are read in place, and with an empty journal
+/// in place of the large but unused one.
+fn copy_tables(from: &Path, to: &Path, transfer: Transfer) -> io::Result<()> {
     Os.make_directory(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (from, to) = (entry.path(), to.join(entry.file_name()));
         if entry.file_type()?.is_dir() {
             if entry.file_name() != values::DIRECTORY {
-                copy_tables(&from, &to)?;
+                copy_tables(&from, &to, transfer)?;
             }
         } else if from.extension().is_none_or(|extension| extension != "jnl") {
-            // Unlike `fs::copy`, this makes a writable copy of a read-only file.
-            io::copy(&mut File::open(from)?, &mut File::create(to)?)?;
+            transfer(&from, &to)?;
+        } else {
+            File::create(to)?;
         }
     }
     Ok(())

@@ -51,7 +51,8 @@ const OWNER: &str = "owner";
 const MISSING: &str = "Nothing was changed. Check that the log's disk is mounted, and that \
     --wal-dir names the directory that holds it. If the log is lost, remove this member and add it \
     again with an empty directory, or restore a backup. `quoratectl snapshot save --data-dir` \
-    makes one from the last checkpoint";
+    makes one from the last checkpoint. Stop the member's service before you move any file, or it \
+    may restart empty";
 
 /// Says that the log is not where `--wal-dir` says.
 #[derive(Clone, Debug)]
@@ -75,7 +76,7 @@ impl DataDir {
         let link = self.path().join(WAL);
         self.finish_move().map_err(|it| self.move_error(it))?;
         // A copy of a data directory still links to the original's log, which it must not use.
-        let is_copy = self.other_owner().is_some();
+        let is_copy = other_owner(self.path()).is_some();
         let lock = if is_copy { None } else { lock_log(&link)? };
         self.discard_unfinished_copy();
         let is_inherited = self.record_flag(wal_dir, is_new)?;
@@ -83,21 +84,7 @@ impl DataDir {
             Some(wal_dir) => self.follow_flag(wal_dir, disk, is_copy, is_inherited)?,
             None => self.describe_moved_log(),
         };
-        if let Ok(target) = fs::read_link(&link)
-            && log_in(&link).is_none()
-        {
-            let mut damage = Damage::new(&target, None, "the log is missing");
-            damage.advice = MISSING;
-            return Err(damage.into());
-        }
-        if let Some(owner) = self.other_owner() {
-            let problem = format!(
-                "it is the log of {}, of which this data directory is a copy; copy the log too, \
-                 and name its directory in --wal-dir",
-                owner.display()
-            );
-            return Err(StartError::io("use", &link, io::Error::other(problem)));
-        }
+        check_link(self.path())?;
         // `link` may name another log now.
         drop(lock);
         self._log_lock = lock_log(&link)?;
@@ -151,7 +138,7 @@ impl DataDir {
         // `member`, which holds the files of a converted etcd member and will be deleted.
         let default_places = [own.with_file_name("member"), own];
         let is_away = !default_places.iter().any(|it| wal_dir.starts_with(it));
-        let target = is_away.then(|| wal_dir.join(format!("{PREFIX}{:032x}", disk.0)));
+        let target = is_away.then(|| subdirectory(&wal_dir, disk));
         // `current` is the log that `wal` names, and `found` the one already in `target`.
         let found = target.as_deref().and_then(log_in);
         let Some(current) = log_in(&link).filter(|_| !is_copy) else {
@@ -232,15 +219,6 @@ impl DataDir {
         })
     }
 
-    /// The data directory that used the log last, if that is another one and still links to it.
-    fn other_owner(&self) -> Option<PathBuf> {
-        let link = self.path().join(WAL);
-        let owner = owner_of(&link)?;
-        let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-        let is_shared = inode(&owner.join(WAL)) == inode(&link);
-        (is_shared && inode(&owner) != inode(self.path())).then_some(owner)
-    }
-
     /// Records this directory as the owner of a moved log, so that a copy of it can be recognized.
     fn record_owner(&self) {
         let link = self.path().join(WAL);
@@ -301,7 +279,7 @@ impl DataDir {
             }
             return Ok(());
         };
-        if self.other_owner().is_none() {
+        if other_owner(self.path()).is_none() {
             self.record_owner();
         }
         // An old link's log is deleted too, unless it is also the current one.
@@ -345,6 +323,62 @@ impl DataDir {
     }
 }
 
+/// Finds the log that [`DataDir::place_log`] would end up with, and changes nothing.
+pub(super) fn find_log(
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+    disk: DiskId,
+) -> Result<PathBuf, StartError> {
+    if data_dir.join(OLD).symlink_metadata().is_ok() {
+        // The start finishes or undoes this move.
+        let mut logs = [WAL, NEW, OLD].into_iter();
+        if let Some(log) = logs.find_map(|name| log_in(&data_dir.join(name))) {
+            return Ok(log);
+        }
+    }
+    let link = data_dir.join(WAL);
+    let moved = wal_dir.and_then(|it| log_in(&subdirectory(it, disk)));
+    let moved = moved.filter(|it| Some(it) != log_in(&link).as_ref());
+    match check_link(data_dir) {
+        Ok(()) => Ok(log_in(&link).or(moved).unwrap_or(link)),
+        Err(error) => moved.ok_or(error),
+    }
+}
+
+fn subdirectory(wal_dir: &Path, disk: DiskId) -> PathBuf {
+    wal_dir.join(format!("{PREFIX}{:032x}", disk.0))
+}
+
+/// Fails if `wal` links to no log, or to that of another data directory.
+fn check_link(data_dir: &Path) -> Result<(), StartError> {
+    let link = data_dir.join(WAL);
+    if let Ok(target) = fs::read_link(&link)
+        && log_in(&link).is_none()
+    {
+        let mut damage = Damage::new(&target, None, "the log is missing");
+        damage.advice = MISSING;
+        return Err(damage.into());
+    }
+    if let Some(owner) = other_owner(data_dir) {
+        let problem = format!(
+            "it is the log of {}, of which this data directory is a copy; copy the log too, and \
+             name its directory in --wal-dir",
+            owner.display()
+        );
+        return Err(StartError::io("use", &link, io::Error::other(problem)));
+    }
+    Ok(())
+}
+
+/// The data directory that used the log last, if that is another one and still links to it.
+fn other_owner(data_dir: &Path) -> Option<PathBuf> {
+    let link = data_dir.join(WAL);
+    let owner = owner_of(&link)?;
+    let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    let is_shared = inode(&owner.join(WAL)) == inode(&link);
+    (is_shared && inode(&owner) != inode(data_dir)).then_some(owner)
+}
+
 pub(super) fn log_in(path: &Path) -> Option<PathBuf> {
     let is_empty = log_files(path).is_ok_and(|names| names.is_empty());
     path.canonicalize().ok().filter(|_| !is_empty)
@@ -366,7 +400,7 @@ fn owner_of(log: &Path) -> Option<PathBuf> {
     Some(OsString::from_vec(bytes).into())
 }
 
-fn is_placed(link: &Path) -> bool {
+pub(super) fn is_placed(link: &Path) -> bool {
     let target = fs::read_link(link).unwrap_or_default();
     let name = target.file_name().and_then(|name| name.to_str());
     name.is_some_and(|name| name.starts_with(PREFIX))

@@ -24,8 +24,9 @@ const ROOT: &str = "root";
 const START: &str = "\
 Start it in that folder:
   quorate --config-file quorate.yaml
-Or, with the packaged unit:
-  sudo install -D -g quorate -m 640 -t /etc/quorate *.crt *.key quorate.yaml
+Or, with the packaged unit. If it has run by hand, stop it; the first line then moves its data:
+  test ! -d *.quorate || sudo mv -T *.quorate /var/lib/quorate &&
+    sudo install -D -g quorate -m 640 -t /etc/quorate *.crt *.key quorate.yaml*
   echo QUORATE_CONFIG_FILE=/etc/quorate/quorate.yaml | sudo tee -a /etc/default/quorate
   sudo systemctl enable --now --no-block quorate";
 

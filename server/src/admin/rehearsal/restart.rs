@@ -1,20 +1,26 @@
 //! Checks the configuration, files, addresses and inodes that a restart would need. Blocks.
 
 use std::env;
-use std::io::ErrorKind;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
-use quorate_runtime::tls::{PemFile, Verifier};
+use quorate_core::start::{self, Action, Address, Decision, Log};
 use quorate_storage::layout::WAL;
 use rustix::fs::{Access, access, statvfs};
 
-use crate::config::{ClientTls, Listen, LogOutput, Settings};
+use crate::config::{LogOutput, Settings};
+use crate::start::Plan;
+use crate::start::resources::check_listeners;
 use crate::telemetry::health_inputs::{Obstacle, ObstacleKind};
 
 /// A start, a checkpoint and a snapshot each create files. A volume needs this many free inodes, or
 /// a tenth of its own if that is less.
 const FREE_INODES_MIN: u64 = 1000;
+
+/// A decision hashes etcd's database if that has changed, so it pauses for this many times as long
+/// as it took.
+const DECISION_PAUSE_FACTOR: u32 = 20;
 
 pub(super) struct Restart {
     /// The configuration as it was parsed at the start. A swap or a program changes it afterwards.
@@ -22,6 +28,9 @@ pub(super) struct Restart {
     running: Settings,
     /// The path by which the process was started, if that is known.
     program: Option<PathBuf>,
+    /// What the last decision has found, and until when that is reused.
+    decided: Option<Obstacle>,
+    decide_at: Instant,
 }
 
 impl Restart {
@@ -32,10 +41,12 @@ impl Restart {
             program: program.filter(|it| it.is_file() && check_executable(it).is_ok()),
             first: sources.and_then(|it| it.parse().ok()),
             running,
+            decided: None,
+            decide_at: Instant::now(),
         }
     }
 
-    pub(super) fn obstacles(&self) -> Vec<Obstacle> {
+    pub(super) fn obstacles(&mut self) -> Vec<Obstacle> {
         let data_dir = &self.running.data_dir;
         let mut found = Vec::from_iter(inodes(data_dir).or_else(|| inodes(&data_dir.join(WAL))));
         match self.running.sources.as_ref().map(|it| it.parse()) {
@@ -46,6 +57,12 @@ impl Restart {
                         .map(|it| ObstacleKind::Start.with(it)),
                 );
                 found.extend(self.first.as_ref().and_then(|first| change(first, &next)));
+                let began = Instant::now();
+                if began >= self.decide_at {
+                    self.decided = decide(&self.running, &next);
+                    self.decide_at = began + DECISION_PAUSE_FACTOR * began.elapsed();
+                }
+                found.extend(self.decided.clone());
             }
             Some(Err(error)) => found.push(ObstacleKind::Start.with(error.to_string())),
             None => {}
@@ -59,6 +76,31 @@ impl Restart {
     }
 }
 
+/// Makes the decision of a restart. Another data directory, and corrupt or lost files, have
+/// findings of their own.
+fn decide(running: &Settings, next: &Settings) -> Option<Obstacle> {
+    let plan = Plan::gather(next).ok()?;
+    if plan.settings.data_dir != running.data_dir {
+        return None;
+    }
+    // The slow facts are those of a sound member that has not moved.
+    let mut facts = plan.inspection.facts;
+    facts.log = Some(Log::default());
+    facts.address = Some(Address::Own);
+    facts.peers = Some(Vec::new());
+    let decision = start::decide(&facts).ok()?;
+    let has_files =
+        facts.directory.stage == start::Stage::Initialized && decision != Decision::Unusable;
+    if decision.action() == Action::Force {
+        Some(ObstacleKind::Change.with("--force-new-cluster would make it leave this cluster"))
+    } else if decision.action() == Action::Proxy {
+        Some(ObstacleKind::Change.with("it would be a proxy"))
+    } else {
+        (decision.action() == Action::Refuse && has_files)
+            .then(|| ObstacleKind::Start.with(decision.explain(&facts)))
+    }
+}
+
 fn inodes(path: &Path) -> Option<Obstacle> {
     // A file system without a fixed number of inodes reports a total of zero.
     let (free, total) = statvfs(path).map(|it| (it.f_favail, it.f_files)).ok()?;
@@ -67,23 +109,7 @@ fn inodes(path: &Path) -> Option<Obstacle> {
 }
 
 fn check_start(running: &Settings, next: &Settings) -> Result<(), String> {
-    let listeners = [&next.listen, &next.listen_metrics, &next.cluster.listen];
-    listeners
-        .into_iter()
-        .flatten()
-        .try_for_each(check_address)?;
-    let tls = |it: &Settings| [it.client_tls.clone(), ClientTls::for_peers(&it.cluster.tls)];
-    for (old, new) in tls(running).into_iter().zip(tls(next)) {
-        // The check `certificate` covers the files that are in use.
-        new.iter().filter(|_| new != old).try_for_each(check_tls)?;
-    }
-    let of_clients = next.client_tls.iter().flat_map(|it| &it.revoked);
-    for path in of_clients.chain(&next.peer_tls.crl) {
-        let file = PemFile::read(path)?;
-        for list in file.revocations()? {
-            x509_parser::parse_x509_crl(&list).map_err(|_| file.wrong("not a revocation list"))?;
-        }
-    }
+    check_listeners(next, Some(running))?;
     let logs = next.logs.outputs.iter().filter_map(|it| match it {
         LogOutput::File(path) => Some(path),
         LogOutput::Stderr | LogOutput::Stdout => None,
@@ -92,28 +118,6 @@ fn check_start(running: &Settings, next: &Settings) -> Result<(), String> {
     logs.filter(|it| next.logs.rotation.is_none() || it.exists())
         .chain(&next.audit_log_file)
         .try_for_each(|it| check_writable(it))
-}
-
-fn check_address(listen: &Listen) -> Result<(), String> {
-    let is_gone = |address: &SocketAddr| {
-        let mut any_port = *address;
-        any_port.set_port(0);
-        UdpSocket::bind(any_port).is_err_and(|it| it.kind() == ErrorKind::AddrNotAvailable)
-    };
-    if !listen.addresses.is_empty() && listen.addresses.iter().all(is_gone) {
-        return Err(format!("this machine lacks the address of {}", listen.url));
-    }
-    Ok(())
-}
-
-fn check_tls(tls: &ClientTls) -> Result<(), String> {
-    if let Some((cert, key)) = &tls.pair {
-        PemFile::read(cert)?.with_key(&PemFile::read(key)?)?;
-    }
-    if let Some(trusted) = &tls.trusted_ca {
-        Verifier::new(&PemFile::read(trusted)?)?;
-    }
-    Ok(())
 }
 
 fn check_executable(file: &Path) -> Result<(), String> {
@@ -138,8 +142,6 @@ fn change(first: &Settings, next: &Settings) -> Option<Obstacle> {
     };
     let detail = if first.data_dir.canonicalize().ok() != next.data_dir.canonicalize().ok() {
         format!("the data directory would be {}", next.data_dir.display())
-    } else if next.force_new_cluster && !first.force_new_cluster {
-        "--force-new-cluster would make it leave this cluster".to_owned()
     } else if !first
         .cluster
         .listen

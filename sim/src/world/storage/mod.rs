@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_core::space::{MergePolicy, SpaceLimits};
+use quorate_core::start::{self, Facts, Stage};
 use quorate_core::store::SliceId;
 use quorate_core::store::v3::KeyRange;
 use quorate_core::wal::WalLimits;
@@ -212,7 +213,15 @@ impl Storages {
         let layout = self[node_index].layout_of(files);
         layout.check_version()?;
         layout.sync()?;
-        replaced::check(&layout)?;
+        let mut facts = Facts::default();
+        facts.directory.stage = Stage::Initialized;
+        facts.directory.cluster_id = self.bootstrap.cluster_id();
+        facts.directory.replacement = replaced::read(&layout)?;
+        let decision = start::decide(&facts).expect("a restart in place needs no further fact");
+        if decision.action() != start::Action::Resume {
+            let cause = std::io::Error::other(decision.explain(&facts));
+            return Err(StartError::io("start on", layout.path(), cause));
+        }
         let (bootstrap, id) = (self.bootstrap.clone(), self.ids[node_index]);
         recovery::recover(&layout, self.limits, bootstrap, id, seed)
     }

@@ -1,0 +1,5 @@
+//! Tests of the decision how to start.
+
+mod combinations;
+mod operator;
+mod sites;

@@ -1,0 +1,228 @@
+//! Gathers the facts for [`quorate_core::start`], from the options, the data directory and the
+//! peers. Everything here blocks, and changes no file.
+
+use std::io;
+use std::path::Path;
+
+use quorate_core::DiskId;
+use quorate_core::membership::Membership;
+use quorate_core::start::{
+    self, Action, Address, Decision, Facts, Flags, Force, Need, Peer, PeerState,
+};
+use tracing::{info, warn};
+
+use crate::config::{ExtendedOptions, Options};
+use crate::error::StartError;
+use crate::storage::directory::contents::Contents;
+use crate::storage::directory::state::is_formatted;
+use crate::storage::origin::Origin;
+use crate::transport::probe::{self, Response};
+
+/// Finds out what [`start_with`](crate::start_with) would do. Its methods block.
+///
+/// ```
+/// use quorate_core::start::Action;
+/// use quorate_runtime::{ExtendedOptions, Inspection, Options};
+///
+/// let mut inspection = Inspection::new(Options::new("missing"), ExtendedOptions::default());
+/// assert_eq!(inspection.decide()?.action(), Action::Bootstrap);
+/// # Ok::<(), quorate_runtime::StartError>(())
+/// ```
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Inspection {
+    /// What is known so far. The caller may add facts of its own.
+    pub facts: Facts,
+    options: Options,
+    extended: ExtendedOptions,
+    contents: Contents,
+    /// Read together with the log.
+    membership: Option<Membership>,
+}
+
+impl Inspection {
+    /// Reads the small files of the data directory.
+    #[must_use]
+    pub fn new(options: Options, extended: ExtendedOptions) -> Self {
+        let contents = Contents::read(&options, &extended);
+        let mut facts = Facts::default();
+        facts.flags = flags(&options, &extended);
+        facts.directory = contents.facts.clone();
+        Self {
+            facts,
+            options,
+            extended,
+            contents,
+            membership: None,
+        }
+    }
+
+    /// Gathers whichever facts the decision needs.
+    ///
+    /// # Errors
+    /// A peer must be asked, and the peer TLS files are invalid.
+    pub fn decide(&mut self) -> Result<Decision, StartError> {
+        loop {
+            match start::decide(&self.facts) {
+                Ok(decision) => return Ok(decision),
+                Err(need) => self.gather(need)?,
+            }
+        }
+    }
+
+    /// Gathers one fact, even if it is known.
+    ///
+    /// # Errors
+    /// As for [`Inspection::decide`].
+    pub fn gather(&mut self, need: Need) -> Result<(), StartError> {
+        match need {
+            Need::Log => {
+                let (contents, path) = (&self.contents, &self.options.data_dir);
+                let read = (contents.enrollment.as_ref()).map(|it| contents.read_log(path, it));
+                let (log, membership) = read.unzip();
+                (self.facts.log, self.membership) = (Some(log.unwrap_or_default()), membership);
+            }
+            Need::Address => self.facts.address = Some(self.query_own_urls()?),
+            Need::Peers => self.facts.peers = Some(self.query_peers()?),
+            _ => unreachable!("the runtime gathers every fact"),
+        }
+        Ok(())
+    }
+
+    /// Logs a decision in one line.
+    pub fn log(&self, decision: Decision) {
+        let (action, reason) = (decision.action(), decision.explain(&self.facts));
+        let data_dir = &self.facts.directory.path;
+        if action == Action::Force || decision.warning(&self.facts).is_some() {
+            warn!(%action, data_dir, "{reason}");
+        } else {
+            info!(%action, data_dir, "{reason}");
+        }
+    }
+
+    /// The error for a decision to refuse.
+    #[must_use]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "no other has its own variant"
+    )]
+    pub fn into_error(self, decision: Decision) -> StartError {
+        if let (Decision::Unusable, Some(error)) = (decision, self.contents.obstacle) {
+            return error;
+        }
+        let Options { data_dir, name, .. } = self.options;
+        let doing = match decision {
+            Decision::NothingToJoin => return StartError::Unformatted { path: data_dir },
+            Decision::AlreadyBootstrapped => return StartError::NotFounded { member: name },
+            Decision::Replaced | Decision::AmbiguousForce => "start on",
+            _ if self.extended.force_new_cluster => "force a new cluster from",
+            _ => "start on",
+        };
+        let cause = io::Error::other(decision.explain(&self.facts));
+        StartError::io(doing, Path::new(&self.facts.directory.path), cause)
+    }
+
+    fn query(&self, urls: &[String]) -> Result<Vec<Response>, StartError> {
+        let (listen, tls) = (&self.options.peer_listen, &self.options.peer_tls);
+        probe::query(urls, listen, tls, &self.extended.peer_tls)
+    }
+
+    fn query_own_urls(&self) -> Result<Address, StartError> {
+        let Some(enrollment) = &self.contents.enrollment else {
+            return Ok(Address::Other);
+        };
+        let latest = (self.membership.as_ref()).and_then(|it| it.members().get(&enrollment.node));
+        let responses = self.query(latest.map_or(&enrollment.me.peer_urls, |it| &it.peer_urls))?;
+        let is_original = |it: &Response| matches!(it, Response::Hello { disk, .. } if *disk == enrollment.me.disk);
+        Ok(if responses.iter().any(is_original) {
+            Address::Original
+        } else if responses.iter().any(|it| matches!(it, Response::Own)) {
+            Address::Own
+        } else {
+            Address::Other
+        })
+    }
+
+    fn query_peers(&self) -> Result<Vec<Peer>, StartError> {
+        let targets = self.targets();
+        let urls = Vec::from_iter(targets.iter().flat_map(|it| it.urls.clone()));
+        let mut responses = self.query(&urls)?.into_iter();
+        let peers = targets.into_iter().map(|mut target| {
+            for (url, response) in target.urls.into_iter().zip(&mut responses) {
+                if target.peer.state == PeerState::Absent {
+                    target.peer.url = url;
+                    target.peer.state = self.state_of(&response, target.disk);
+                    if let Response::Hello { cluster_id, .. } = response {
+                        target.peer.cluster_id = cluster_id;
+                    }
+                }
+            }
+            target.peer
+        });
+        Ok(peers.collect())
+    }
+
+    fn targets(&self) -> Vec<Target> {
+        let (Some(enrollment), Some(membership)) = (&self.contents.enrollment, &self.membership)
+        else {
+            let target = |url: &String| Target {
+                urls: vec![url.clone()],
+                ..Target::default()
+            };
+            return self.options.other_urls().map(target).collect();
+        };
+        let others = (membership.members().iter()).filter(|&(&id, _)| id != enrollment.node);
+        let targets = others.map(|(&id, member)| {
+            let mut peer = Peer::default();
+            peer.is_voter = membership.configuration().is_voter(id);
+            peer.has_lower_id = id < enrollment.node;
+            Target {
+                peer,
+                urls: member.peer_urls.clone(),
+                disk: member.identity.as_ref().map(|it| it.disk),
+            }
+        });
+        targets.collect()
+    }
+
+    fn state_of(&self, response: &Response, listed_disk: Option<DiskId>) -> PeerState {
+        let enrollment = self.contents.enrollment.as_ref();
+        let own_token = enrollment.map_or(&self.options.token, |it| &it.bootstrap.token);
+        match response {
+            Response::Silence | Response::Own => PeerState::Absent,
+            Response::Starting => PeerState::Starting,
+            Response::Hello { disk, token, .. } => match token {
+                Some(token) if token == own_token => PeerState::SameCluster,
+                Some(token) if Origin::of_token(token).is_some() => PeerState::ForcedCluster,
+                Some(_) => PeerState::OtherCluster,
+                // A member's transport runs a moment before it knows its cluster.
+                None if Some(*disk) == listed_disk => PeerState::Starting,
+                None => PeerState::Absent,
+            },
+        }
+    }
+}
+
+/// A member to query.
+#[derive(Default)]
+struct Target {
+    peer: Peer,
+    urls: Vec<String>,
+    disk: Option<DiskId>,
+}
+
+fn flags(options: &Options, extended: &ExtendedOptions) -> Flags {
+    let mut flags = Flags::default();
+    flags.lists_others = extended.join && options.other_urls().next().is_some();
+    // A program may format the directory with `disk_id`, and then start without `format`.
+    let may_bootstrap = options.format || !extended.join && is_formatted(&options.data_dir);
+    flags.is_existing = flags.lists_others || !may_bootstrap;
+    flags.force = match (extended.force_new_cluster, extended.forces_another_member) {
+        (true, _) => Force::Here,
+        (false, true) => Force::Elsewhere,
+        (false, false) => Force::Off,
+    };
+    flags.replaces = extended.replaces_cluster;
+    flags.bumps_revision = extended.bump_revision.is_some();
+    flags
+}

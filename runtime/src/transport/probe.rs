@@ -1,0 +1,116 @@
+//! Finds out what runs at peer URLs, before this process is a member. Blocks.
+//!
+//! It sends the hello of a [`Rendezvous`](super::Rendezvous), with a throwaway identity. A member
+//! responds to that with its own hello, and neither drops a connection nor logs a refusal.
+
+use std::future::pending;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use quorate_core::DiskId;
+use quorate_util::DnsCache;
+use quorate_util::addresses::listens_at;
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::runtime::Builder;
+use tokio::task::JoinSet;
+
+use super::dial::resolve;
+use super::options::{Limits, PeerTls, PeerTlsOptions};
+use super::refusal::Failure;
+use super::rendezvous::Shared;
+use crate::error::StartError;
+
+/// The response at one URL.
+#[derive(Debug)]
+pub(crate) enum Response {
+    /// There was none, or one side has refused the other's certificate or version.
+    Silence,
+    /// The URL leads to an address on which this process listens, so it was not dialed.
+    Own,
+    /// A [`StartingPort`](super::StartingPort).
+    Starting,
+    Hello {
+        disk: DiskId,
+        /// `None` until the sender is in a cluster.
+        token: Option<String>,
+        /// Releases up to 0.4.0 send none.
+        cluster_id: Option<u64>,
+    },
+}
+
+/// Queries all `urls` at once, and returns the responses in their order. `listen` has this
+/// process's own peer addresses.
+pub(crate) fn query(
+    urls: &[String],
+    listen: &[SocketAddr],
+    tls: &PeerTls,
+    tls_options: &PeerTlsOptions,
+) -> Result<Vec<Response>, StartError> {
+    let runtime = Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| StartError::PeerTls {
+        what: format!("cannot start a runtime for handshakes: {error}"),
+    })?;
+    let responses = runtime.block_on(async {
+        let dialer = Shared::new("", tls.clone(), tls_options.clone(), String::new())?;
+        let (dialer, mut tasks) = (Arc::new(dialer), JoinSet::new());
+        for (position, url) in urls.iter().cloned().enumerate() {
+            let (dialer, listen) = (Arc::clone(&dialer), listen.to_vec());
+            tasks.spawn(async move { (position, query_url(&dialer, &url, &listen).await) });
+        }
+        let mut responses = tasks.join_all().await;
+        responses.sort_by_key(|&(position, _)| position);
+        Ok(responses.into_iter().map(|(_, it)| it).collect())
+    });
+    // A DNS lookup that has timed out may still block its thread.
+    runtime.shutdown_background();
+    responses
+}
+
+async fn query_url(dialer: &Shared, url: &str, listen: &[SocketAddr]) -> Response {
+    let Ok((host, addresses)) = resolve(&DnsCache::default(), &Limits::default(), url).await else {
+        return Response::Silence;
+    };
+    if addresses.iter().any(|it| listens_at(listen, *it)) {
+        return Response::Own;
+    }
+    for address in addresses {
+        let greeting = async {
+            let connection = dialer.connect(host, address).await?;
+            dialer.exchange(&connection).await
+        };
+        let hello = tokio::select! {
+            hello = greeting => hello,
+            Ok(()) = port_closed(address) => continue,
+        };
+        return match hello {
+            Ok(hello) => Response::Hello {
+                disk: hello.sender.disk,
+                token: hello.cluster.map(|_| hello.token),
+                cluster_id: hello.lineage.map(|it| it.cluster_id),
+            },
+            Err(failure) if failure == Failure::starting() => Response::Starting,
+            Err(_) => continue,
+        };
+    }
+    Response::Silence
+}
+
+/// Completes if the host reports that nothing listens at `address`. quinn ignores that report, and
+/// would wait for its timeout.
+async fn port_closed(address: SocketAddr) -> io::Result<()> {
+    let any: IpAddr = match address {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(address).await?;
+    // QUIC drops a datagram this short.
+    socket.send(&[0]).await?;
+    socket.ready(Interest::ERROR).await?;
+    match socket.take_error()? {
+        Some(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
+        Some(_) | None => pending().await,
+    }
+}

@@ -1,0 +1,178 @@
+//! Tests of the recovery flags, on clusters that have been through an emergency.
+
+use super::folders::Folders;
+use crate::support::cluster::free_port;
+
+/// a has replaced the cluster of a, b and c. Returns the flags with which it still runs.
+fn after_emergency() -> (Folders, String) {
+    let mut folders = Folders::with_data("abc");
+    let flags = folders.emergency_flags("a");
+    folders.start("a", &flags);
+    folders.wait_for_failure("b");
+    folders.wait_for_failure("c");
+    folders.expect_data("a");
+    (folders, flags)
+}
+
+#[test]
+fn a_copy_of_a_forced_member_never_joins_its_cluster() {
+    let (mut folders, flags) = after_emergency();
+    folders.rejoin('b', "a", "");
+    folders.kill("a");
+    folders.shell("cp -a a/a.quorate a/copy");
+    let (clients, peers) = (free_port(), free_port());
+    let copy = format!(
+        "--data-dir copy --listen-client-urls https://{clients} --listen-peer-urls https://{peers}"
+    );
+    let forced_copy = format!("{copy} --force-new-cluster");
+    folders.refuses('a', &forced_copy, "keep the flag and delete");
+    folders.refuses('a', &copy, "it is a copy of");
+
+    folders.start("a", &flags);
+    folders.expect_data("ab");
+    // Only the running original gives away a copy from 0.5.0, or from another machine.
+    folders.shell("rm a/copy/last-start");
+    folders.expect_refusal(
+        &mut folders.command('a', &copy),
+        "a/copy",
+        "it is a copy of",
+    );
+    folders.clients.insert('r', clients);
+    folders.spawn('r', &mut folders.command('a', &forced_copy));
+    folders.expect_data("r");
+    folders.ok("r", "del /kept");
+    folders.expect_data("ab");
+}
+
+#[test]
+fn leftover_flags_change_nothing_but_a_second_emergency_takes_effect() {
+    let (mut folders, flags) = after_emergency();
+    folders.rejoin('b', "a", &flags);
+    let second = folders.emergency_flags("a");
+    folders.kill("ab");
+    folders.shell("cp -a a/a.quorate a/new-disk; rm -r a/a.quorate");
+    let moved = "--name renamed --data-dir new-disk";
+    folders.start("a", &format!("{flags} {moved}"));
+    folders.start("b", &flags);
+    folders.expect_data("ab");
+    assert_eq!(
+        ["a", "b"].map(|it| folders.emergency_flags(it)),
+        [&*second; 2]
+    );
+
+    folders.start("a", &format!("{second} {moved}"));
+    folders.expect_data("a");
+    assert_ne!(folders.emergency_flags("a"), second);
+    folders.wait_for_failure("b");
+}
+
+#[test]
+fn a_replaced_member_does_not_bootstrap_once_its_data_is_moved_away() {
+    let mut folders = Folders::with_data("ab");
+    // As in a first site, the file lists none of the standby's members.
+    folders.edit("b", &format!("a=https://{},", folders.peers[&'a']), "");
+    folders.start("a", &folders.emergency_flags("a"));
+    folders.wait_for_failure("b");
+    for step in [
+        "mv b/b.quorate b/b.old",
+        "mkdir b/old; mv b/b.old b/old/b.quorate",
+    ] {
+        folders.shell(step);
+        folders.refuses('b', "", "whose cluster was replaced");
+    }
+    folders.expect_data("a");
+    folders.edit("b", "b=", &format!("a=https://{},b=", folders.peers[&'a']));
+    folders.rejoin('b', "a", "");
+}
+
+#[test]
+fn recovery_flags_refuse_a_wrong_or_missing_directory() {
+    let mut folders = Folders::with_data("a");
+    let emergency = folders.emergency_flags("a");
+    let id_alone = emergency.trim_start_matches("--force-new-cluster");
+    folders.kill("a");
+    let joined = format!("{emergency} --initial-cluster-state existing");
+    for flags in [
+        &emergency,
+        id_alone,
+        &joined,
+        "--force-new-cluster --bump-revision 9",
+    ] {
+        folders.refuses('a', &format!("--data-dir typo {flags}"), "holds no data");
+    }
+    folders.refuses('a', id_alone, "Add --force-new-cluster");
+    for flags in [
+        "--replaces-cluster 1",
+        "--force-new-cluster --replaces-cluster 1",
+    ] {
+        folders.refuses('a', flags, "but --replaces-cluster names 1");
+    }
+}
+
+#[test]
+fn of_survivors_that_are_forced_together_or_in_turn_only_one_serves() {
+    let mut folders = Folders::with_data("abc");
+    let flags = folders.emergency_flags("a");
+    folders.kill("abc");
+    folders.start("ab", &flags);
+    let refused = folders.wait_for_failure("ab");
+    assert!(
+        folders
+            .log(refused)
+            .contains("already serves a forced cluster")
+    );
+    folders.expect_data(&"ab".replace(refused, ""));
+    folders.refuses(
+        'c',
+        "--force-new-cluster",
+        "already serves a forced cluster",
+    );
+}
+
+#[test]
+fn going_back_as_advised_raises_the_revision() {
+    // The revision is then ahead of the clock, which alone would keep it rising.
+    let (mut folders, _) = after_emergency();
+    folders.rejoin('b', "a", "");
+    let flags = folders.emergency_flags("a");
+    folders.kill("b");
+    // A standby that has long been cut off jumps further than a member with recent writes.
+    folders.shell("touch -t 202602010000 b/b.quorate/wal/*");
+    folders.start("b", &flags);
+    folders.wait_for_failure("a");
+    folders.expect_data("b");
+    let (revision, back) = (
+        folders.header("b", "revision"),
+        folders.emergency_flags("b"),
+    );
+    assert!(folders.log('a').contains(&back), "{}", folders.log('a'));
+
+    folders.refuses('a', &back, "already serves a forced cluster");
+    folders.kill("b");
+    for _ in ["the recovery", "a restart with its flags"] {
+        folders.start("a", &back);
+        folders.expect_data("a");
+        assert!(folders.header("a", "revision") > revision);
+    }
+}
+
+#[test]
+fn doctor_gives_both_choices_if_the_backup_is_ahead_of_the_survivor() {
+    let mut folders = Folders::with_data("abc");
+    let flags = folders.emergency_flags("a");
+    folders.kill("a");
+    folders.wait_for_health("bc");
+    folders.ok("bc", "put /late write");
+    folders.ok("bc", "backup full --to archive");
+    folders.kill("bc");
+    folders.start("a", "");
+    let advice = folders.wait_for_output("a", "--json doctor --from archive", "a ends at");
+    for choice in [
+        "restore the backup",
+        "stops no old member",
+        "accept the loss",
+        &flags,
+    ] {
+        assert!(advice.contains(choice), "{advice}");
+    }
+}
