@@ -344,6 +344,32 @@ class ResumedForce(Force):
             assert member.child.wait(TIMEOUT) == -signal.SIGKILL
 
 
+class GoBack(Force):
+    """m0 is forced after m1 has replaced their cluster. It must never resume the old cluster."""
+
+    landmarks = [*Force.landmarks, "remove data/replaced"]
+
+    def prepare(self, trial: Trial) -> None:
+        super().prepare(trial)
+        replacing = ["--force-new-cluster", f"--replaces-cluster={self.old['cluster']}"]
+        with self.start(*replacing, number=1) as successor, self.start() as member:
+            assert member.child.wait(TIMEOUT) == 1
+            _, headers = successor.request("GET", "/v2/keys/")
+        self.flags = ["--force-new-cluster", f"--replaces-cluster={headers['X-Etcd-Cluster-Id']}"]
+        trial.promise = replace(trial.promise, index=int(headers["X-Etcd-Index"]))
+
+    def verify(self, promise: Promise, trial: Trial | None = None, is_copy: bool = False) -> None:
+        with self.start(trial=trial) as member:
+            try:
+                member.check(promise)
+                member.put("next", "next")
+                return
+            except Exited:
+                assert "has replaced this member's cluster" in member.output()
+                assert not promise.has("first"), "the new cluster had served"
+        Scenario.verify(self, promise, trial)
+
+
 class LoneForce(Scenario):
     """A lone member keeps its cluster, so a start without the flag must work at every point."""
 
@@ -407,6 +433,16 @@ class RestoredStart(Restore):
 
     run = Scenario.run
     verify = Scenario.verify
+
+
+class ForcedRestore(RestoredStart):
+    """The restored member of two serves alone."""
+
+    flags = ["--force-new-cluster"]
+
+    def prepare(self, trial: Trial) -> None:
+        super().prepare(trial)
+        self.size = 2
 
 
 class Swap(Scenario):
@@ -481,8 +517,10 @@ SCENARIOS: dict[str, type[Scenario]] = {
     "purge": Purge,
     "restore": Restore,
     "restored-start": RestoredStart,
+    "forced-restore": ForcedRestore,
     "force": Force,
     "resumed-force": ResumedForce,
+    "go-back": GoBack,
     "lone-force": LoneForce,
     "swap": Swap,
     "swap-adoption": SwapAdoption,
