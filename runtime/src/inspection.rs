@@ -133,7 +133,10 @@ impl Inspection {
         };
         let latest = (self.membership.as_ref()).and_then(|it| it.members().get(&enrollment.node));
         let responses = self.query(latest.map_or(&enrollment.me.peer_urls, |it| &it.peer_urls))?;
-        let is_original = |it: &Response| matches!(it, Response::Hello { disk, .. } if *disk == enrollment.me.disk);
+        let is_original = |response: &Response| match response {
+            Response::Hello { disk, .. } => *disk == enrollment.me.disk,
+            _ => false,
+        };
         Ok(if responses.iter().any(is_original) {
             Address::Original
         } else if responses.iter().any(|it| matches!(it, Response::Own)) {

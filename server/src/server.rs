@@ -27,7 +27,7 @@ use crate::http::{BindError, Listeners, http3};
 use crate::member::Member;
 use crate::probes::Probes;
 use crate::proxy::{Proxy, ProxyError};
-use crate::router::{Backend, Router};
+use crate::router::Router;
 pub use crate::start::dry_run::{DryRun, dry_run};
 use crate::start::{Plan, Refusal, extended_options, note_data_dir, runtime_options};
 use crate::statefulset::Pod;
@@ -258,7 +258,7 @@ impl Server {
         }
         let (proxy, tasks) = Proxy::with_settings(settings, serving.addresses.clone()).await?;
         info!(read_only = settings.proxy.is_read_only, "proxy started");
-        router.open(Backend::Proxy(proxy));
+        router.open_proxy(proxy);
         let mode = Mode::Proxy(tasks);
         Ok(Self {
             serving,

@@ -148,7 +148,7 @@ pub struct MemberStatus {
     pub(crate) leader_silence_seconds: Option<u64>,
     /// Whether a member of the cluster in `forced_from` has just dialed it. `None` before 0.5.0.
     pub(crate) old_cluster_runs: Option<bool>,
-    /// Its `--listen-peer-urls`, if the membership lists it elsewhere: it has moved, or is behind NAT.
+    /// Its `--listen-peer-urls`, if the membership lists it elsewhere, as after a move.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) unlisted_peer_urls: Vec<String>,
     /// The roles in its applied membership. `None` before 0.5.0.

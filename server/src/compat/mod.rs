@@ -2,6 +2,7 @@
 
 pub(crate) mod app_handlers;
 pub(crate) mod app_state;
+pub(crate) mod backend;
 
 #[doc(hidden)]
 pub use quorate_backup as backup;
@@ -51,7 +52,7 @@ pub(crate) mod authorization {
 
 #[doc(hidden)]
 pub mod app {
-    pub use super::app_state::App;
+    pub use crate::compat::app_state::App;
     pub use crate::config::BODY_BYTES_MAX;
 }
 

@@ -1,7 +1,7 @@
 //! The released form of the configuration, and its conversion from and to [`Settings`].
 //!
-//! Other crates can construct [`Options`], so it cannot gain a field. It carries the parsed settings
-//! in a private field of its `cluster`, and its own fields override them.
+//! Other crates can construct [`Options`], so it cannot gain a field. It carries the parsed
+//! settings in a private field of its `cluster`, and its own fields override them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -139,8 +139,12 @@ impl Options {
 }
 
 impl From<Settings> for Options {
-    fn from(parsed: Settings) -> Self {
-        let mut settings = parsed.clone();
+    fn from(mut settings: Settings) -> Self {
+        // Warnings are no part of the cluster's configuration, which programs can compare.
+        let parsed = Settings {
+            warnings: Vec::new(),
+            ..settings.clone()
+        };
         settings.cluster.extended = Some(Box::new(Extended {
             force_new_cluster: settings.force_new_cluster,
             cluster_format: settings.cluster_format,

@@ -21,6 +21,7 @@ use tokio::time::{timeout, timeout_at};
 
 use crate::admin::{health, metrics, queries, rehearsal, top, traffic};
 use crate::admission::Budget;
+pub use crate::compat::backend::Backend;
 use crate::config::Settings;
 use crate::http::body_reader::{ByteBody, pass_over};
 use crate::http::cross_site::{PAGE_HEADERS, is_cross_site};
@@ -28,7 +29,6 @@ use crate::http::reply::{self, Failure, Reply};
 use crate::http::{Connection, Handler, Incoming, RequestBody};
 use crate::member::Member;
 use crate::proxy::Proxy;
-use crate::state::App;
 use crate::statefulset::{Pod, REPORT_PATH};
 use crate::telemetry::scrape::Scraper;
 use crate::telemetry::security::SecurityLog;
@@ -67,15 +67,6 @@ pub struct Router {
     scraper: Scraper,
     /// Set on the client ports while tracing is on.
     tracer: Option<Tracer>,
-}
-
-/// What serves a router's requests.
-#[derive(Debug)]
-pub enum Backend {
-    /// A local member.
-    Member(Box<App>),
-    /// A proxy to other servers.
-    Proxy(Arc<Proxy>),
 }
 
 #[derive(Debug)]
@@ -178,22 +169,17 @@ impl Router {
         }
     }
 
-    /// Starts serving requests. A member opened this way has no v3 API and no memory budget.
-    ///
-    /// # Panics
-    /// If the router is already open.
-    pub fn open(&self, backend: Backend) {
-        self.set(match backend {
-            Backend::Member(app) => Opened::Member {
-                member: Arc::new(Member::from(&*app)),
-                enabled: Enabled::ALL,
-                v3: None,
-            },
-            Backend::Proxy(proxy) => {
-                proxy.charge_events_to(&self.budget);
-                self.budget.enable_backstop(None);
-                Opened::Proxy(proxy)
-            }
+    pub(crate) fn open_proxy(&self, proxy: Arc<Proxy>) {
+        proxy.charge_events_to(&self.budget);
+        self.budget.enable_backstop(None);
+        self.set(Opened::Proxy(proxy));
+    }
+
+    pub(crate) fn open_without_v3(&self, member: Member) {
+        self.set(Opened::Member {
+            member: Arc::new(member),
+            enabled: Enabled::ALL,
+            v3: None,
         });
     }
 
