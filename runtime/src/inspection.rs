@@ -122,9 +122,9 @@ impl Inspection {
         StartError::io(doing, Path::new(&self.facts.directory.path), cause)
     }
 
-    fn query(&self, urls: &[String]) -> Result<Vec<Response>, StartError> {
+    fn query(&self, urls: &[String], is_patient: bool) -> Result<Vec<Response>, StartError> {
         let (listen, tls) = (&self.options.peer_listen, &self.options.peer_tls);
-        probe::query(urls, listen, tls, &self.extended.peer_tls)
+        probe::query(urls, listen, tls, &self.extended.peer_tls, is_patient)
     }
 
     fn query_own_urls(&self) -> Result<Address, StartError> {
@@ -132,10 +132,13 @@ impl Inspection {
             return Ok(Address::Other);
         };
         let latest = (self.membership.as_ref()).and_then(|it| it.members().get(&enrollment.node));
-        let responses = self.query(latest.map_or(&enrollment.me.peer_urls, |it| &it.peer_urls))?;
+        let responses = self.query(
+            latest.map_or(&enrollment.me.peer_urls, |it| &it.peer_urls),
+            false,
+        )?;
         let is_original = |response: &Response| match response {
             Response::Hello { disk, .. } => *disk == enrollment.me.disk,
-            _ => false,
+            Response::Silence | Response::Own | Response::Starting => false,
         };
         Ok(if responses.iter().any(is_original) {
             Address::Original
@@ -149,7 +152,10 @@ impl Inspection {
     fn query_peers(&self) -> Result<Vec<Peer>, StartError> {
         let targets = self.targets();
         let urls = Vec::from_iter(targets.iter().flat_map(|it| it.urls.clone()));
-        let mut responses = self.query(&urls)?.into_iter();
+        // A survivor that is missed would serve beside this one.
+        let mut responses = self
+            .query(&urls, self.extended.force_new_cluster)?
+            .into_iter();
         let peers = targets.into_iter().map(|mut target| {
             for (url, response) in target.urls.into_iter().zip(&mut responses) {
                 if target.peer.state == PeerState::Absent {
@@ -179,9 +185,16 @@ impl Inspection {
             let mut peer = Peer::default();
             peer.is_voter = membership.configuration().is_voter(id);
             peer.has_lower_id = id < enrollment.node;
+            // If all addresses have changed, only the flags have the new ones.
+            let listed =
+                (member.identity.as_ref()).and_then(|it| self.options.cluster.get(&it.name));
+            let moved = listed
+                .into_iter()
+                .flatten()
+                .filter(|it| !member.peer_urls.contains(it));
             Target {
                 peer,
-                urls: member.peer_urls.clone(),
+                urls: member.peer_urls.iter().chain(moved).cloned().collect(),
                 disk: member.identity.as_ref().map(|it| it.disk),
             }
         });

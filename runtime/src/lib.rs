@@ -114,6 +114,7 @@ pub use storage::directory::state::{
     DirectoryState, bootstrap_token, is_formatted, is_initialized,
 };
 pub use storage::directory::wal_dir::MisplacedLog;
+pub use storage::directory::wal_dir::log_owners;
 #[doc(hidden)]
 pub use storage::force_new::{forced_from, skip_log_entries};
 pub use storage::local_state::LocalState;

@@ -440,7 +440,10 @@ impl Bootstrap {
         // A peer can invent any number of disk IDs, hence the limit. Errors about this member's own
         // disk are exempt.
         let has_capacity = self.reported.len() < REPORTED_MAX || disk == self.own.disk;
-        if has_capacity && self.reported.insert((disk, error.clone())) {
+        // A member that is refused keeps no files, so each of its restarts has a new disk ID.
+        let is_repeated = matches!(error, InitialClusterError::NotFounded { .. })
+            && self.reported.iter().any(|(_, earlier)| *earlier == error);
+        if has_capacity && !is_repeated && self.reported.insert((disk, error.clone())) {
             self.outputs.push_back(BootstrapOutput::Error(error));
         }
     }
@@ -465,8 +468,8 @@ impl fmt::Display for InitialClusterError {
         match self {
             Self::NotFounded { member } => write!(
                 f,
-                "{member} was initialized with a different data directory: \
-                 use `member remove`, then `member add`",
+                "{member} was initialized with a different data directory: start it on that one, \
+                 or if that is lost, use `member remove`, then `member add`",
             ),
             Self::NotListed { member } => write!(f, "{member} is not in --initial-cluster"),
             Self::SameDisk {

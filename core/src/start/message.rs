@@ -70,7 +70,10 @@ impl Decision {
                 "there is no data, so this member forms a new, empty cluster, or becomes a proxy \
                  if discovery finds that one full"
             }
-            Self::Bootstrap => "there is no data, so this member forms a new, empty cluster",
+            Self::Bootstrap => {
+                "there is no data, so this member forms a new, empty cluster, unless its initial \
+                 members have formed it before"
+            }
             Self::Join => "there is no data, and --initial-cluster-state is existing",
             Self::Restore => "the data directory was restored, and its cluster has yet to form",
             Self::Convert => &format!("{etcd} holds etcd's data"),
@@ -141,7 +144,8 @@ impl Decision {
             ),
             Self::WrongCluster => &format!(
                 "it belongs to cluster {cluster:x}, but --replaces-cluster names {:x}; nothing was \
-                 changed. Check the ID and --data-dir",
+                 changed. Check the ID and --data-dir. If this cluster was restored from that one, \
+                 remove the flag: only a forced cluster can stop the old members",
                 facts.flags.replaces.unwrap_or_default()
             ),
             Self::MissingForce => &format!(

@@ -10,8 +10,9 @@
 //! directory therefore never rejoins its old cluster.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::Store;
@@ -28,6 +29,10 @@ use super::origin::{Origin, forced_token};
 use super::recovery::{RecoveredState, recover};
 use crate::config::{ExtendedOptions, Options};
 use crate::error::StartError;
+
+/// How far a successor's revision may be ahead of the clock. Each time that it is forced again
+/// adds about three hours' worth, and its clock may be fast.
+const SUCCESSOR_LEAD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Makes `me` the only member of a restored directory's cluster, whichever members the restore or
 /// the flags list. The restore has already chosen the index.
@@ -52,11 +57,11 @@ pub(crate) fn force_new_cluster(
     extended: &ExtendedOptions,
 ) -> Result<(), StartError> {
     let is_going_back = data_dir.has(REPLACED)?;
-    let last_write = if is_going_back {
+    let unseen = if is_going_back {
         // The successor has jumped ahead from its survivor's last write, which may be any time ago.
-        UNIX_EPOCH
+        UNIX_EPOCH..SystemTime::now() + SUCCESSOR_LEAD
     } else {
-        last_write(data_dir.path())
+        last_write(data_dir.path())..SystemTime::now()
     };
     let bump = extended.bump_revision;
     let mut state = recover(data_dir, enrollment, options)?;
@@ -79,7 +84,7 @@ pub(crate) fn force_new_cluster(
     }
     let record: BootstrapRecord = data_dir.load(FORCE_NEW)?;
     let cluster = format!("{:x}", record.cluster_id());
-    advance(&mut state, last_write, bump);
+    advance(&mut state, unseen, bump);
     state.opening.store.detach_from_cluster();
     let applied = checkpoint(data_dir, state)?;
     data_dir.set_initialized(record)?;
@@ -111,7 +116,11 @@ pub(crate) fn force_alone(
     }
     interrupt_log(data_dir, state)?;
     let mut state = recover(data_dir, enrollment, options)?;
-    advance(&mut state, last_write, extended.bump_revision);
+    advance(
+        &mut state,
+        last_write..SystemTime::now(),
+        extended.bump_revision,
+    );
     checkpoint(data_dir, state).map(drop)
 }
 
@@ -167,8 +176,8 @@ pub fn skip_log_entries(store: &mut Store) -> Vec<Entry> {
 
 /// Applies the whole log, and moves the index and the revision past any writes that this member may
 /// have missed. Repeating this after a crash only moves them further. `bump` is how far to move
-/// them; without it, that is estimated from the time since the last write.
-fn advance(state: &mut RecoveredState, last_write: SystemTime, bump: Option<u64>) {
+/// them; without it, that is estimated from the time in which they can have happened.
+fn advance(state: &mut RecoveredState, unseen: Range<SystemTime>, bump: Option<u64>) {
     let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let store = &mut state.opening.store;
     store.replay_log(&state.opening.entries);
@@ -176,7 +185,7 @@ fn advance(state: &mut RecoveredState, last_write: SystemTime, bump: Option<u64>
     let had_32_bits = fits_32_bits(store);
     match bump {
         Some(bump) => store.advance_restored(from.0.saturating_add(bump)),
-        None => store.skip_lost_writes(unix(last_write), unix(SystemTime::now())),
+        None => store.skip_lost_writes(unix(unseen.start), unix(unseen.end)),
     }
     info!(
         %from,
@@ -188,7 +197,7 @@ fn advance(state: &mut RecoveredState, last_write: SystemTime, bump: Option<u64>
         warn!(
             "the revision now needs more than 32 bits; if a client cannot handle that, force a \
              copy of the directory from before this start, with --bump-revision N, where N \
-             exceeds the number of lost writes"
+             exceeds the number of lost writes. Do that only while no client has used this cluster"
         );
     }
 }

@@ -7,6 +7,7 @@ use std::future::pending;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_core::DiskId;
 use quorate_util::DnsCache;
@@ -15,12 +16,18 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use super::dial::resolve;
 use super::options::{Limits, PeerTls, PeerTlsOptions};
 use super::refusal::Failure;
 use super::rendezvous::Shared;
 use crate::error::StartError;
+
+/// A patient query dials this often, so that neither lost packets nor a restart hide a member.
+const PATIENT_DIALS: u32 = 7;
+const DIAL_INTERVAL: Duration = Duration::from_millis(500);
+const PATIENCE: Duration = Duration::from_secs(6);
 
 /// The response at one URL.
 #[derive(Debug)]
@@ -47,17 +54,27 @@ pub(crate) fn query(
     listen: &[SocketAddr],
     tls: &PeerTls,
     tls_options: &PeerTlsOptions,
+    is_patient: bool,
 ) -> Result<Vec<Response>, StartError> {
     let runtime = Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| StartError::PeerTls {
         what: format!("cannot start a runtime for handshakes: {error}"),
     })?;
     let responses = runtime.block_on(async {
-        let dialer = Shared::new("", tls.clone(), tls_options.clone(), String::new())?;
+        let mut dialer = Shared::new("", tls.clone(), tls_options.clone(), String::new())?;
+        if is_patient {
+            dialer.limits.dial_timeout = PATIENCE;
+        }
         let (dialer, mut tasks) = (Arc::new(dialer), JoinSet::new());
         for (position, url) in urls.iter().cloned().enumerate() {
             let (dialer, listen) = (Arc::clone(&dialer), listen.to_vec());
-            tasks.spawn(async move { (position, query_url(&dialer, &url, &listen).await) });
+            tasks.spawn(async move {
+                let query = query_url(dialer, &url, &listen, is_patient);
+                (
+                    position,
+                    timeout(PATIENCE, query).await.unwrap_or(Response::Silence),
+                )
+            });
         }
         let mut responses = tasks.join_all().await;
         responses.sort_by_key(|&(position, _)| position);
@@ -68,33 +85,53 @@ pub(crate) fn query(
     responses
 }
 
-async fn query_url(dialer: &Shared, url: &str, listen: &[SocketAddr]) -> Response {
+async fn query_url(
+    dialer: Arc<Shared>,
+    url: &str,
+    listen: &[SocketAddr],
+    is_patient: bool,
+) -> Response {
     let Ok((host, addresses)) = resolve(&DnsCache::default(), &Limits::default(), url).await else {
         return Response::Silence;
     };
     if addresses.iter().any(|it| listens_at(listen, *it)) {
         return Response::Own;
     }
-    for address in addresses {
-        let greeting = async {
-            let connection = dialer.connect(host, address).await?;
-            dialer.exchange(&connection).await
-        };
-        let hello = tokio::select! {
-            hello = greeting => hello,
-            Ok(()) = port_closed(address) => continue,
-        };
-        return match hello {
-            Ok(hello) => Response::Hello {
-                disk: hello.sender.disk,
-                token: hello.cluster.map(|_| hello.token),
-                cluster_id: hello.lineage.map(|it| it.cluster_id),
-            },
-            Err(failure) if failure == Failure::starting() => Response::Starting,
-            Err(_) => continue,
-        };
+    let mut dials = JoinSet::new();
+    for round in 0..if is_patient { PATIENT_DIALS } else { 1 } {
+        for &address in &addresses {
+            let (dialer, host) = (Arc::clone(&dialer), host.to_owned());
+            dials.spawn(async move {
+                sleep(DIAL_INTERVAL * round).await;
+                greet(&dialer, &host, address).await
+            });
+        }
+    }
+    while let Some(result) = dials.join_next().await {
+        if let Ok(Some(response)) = result {
+            return response;
+        }
     }
     Response::Silence
+}
+
+async fn greet(dialer: &Shared, host: &str, address: SocketAddr) -> Option<Response> {
+    let greeting = async {
+        let connection = dialer.connect(host, address).await?;
+        dialer.exchange(&connection).await
+    };
+    let hello = tokio::select! {
+        hello = greeting => hello,
+        Ok(()) = port_closed(address) => return None,
+    };
+    match hello {
+        Ok(hello) => Some(Response::Hello {
+            disk: hello.sender.disk,
+            token: hello.cluster.map(|_| hello.token),
+            cluster_id: hello.lineage.map(|it| it.cluster_id),
+        }),
+        Err(failure) => (failure == Failure::starting()).then_some(Response::Starting),
+    }
 }
 
 /// Completes if the host reports that nothing listens at `address`. quinn ignores that report, and

@@ -61,7 +61,7 @@ pub struct RendezvousDialer(Arc<Shared>);
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    limits: Limits,
+    pub(super) limits: Limits,
     credentials: Credentials,
     /// A throwaway identity that signs the hellos. The member later gets its own.
     identity: Identity,

@@ -98,7 +98,7 @@ pub(super) fn resolve(flags: &Flags, name: &str) -> PathBuf {
         let beside = flags.path("config-file").map(|it| it.with_file_name(&own));
         // If etcd's directory exists, the member may be running on a conversion of it.
         let beside = beside.filter(|it| holds_member(it) && !holds_member(&own) && !etcd.exists());
-        beside.unwrap_or(own)
+        beside.map_or(own, |it| it.canonicalize().unwrap_or(it))
     })
 }
 
@@ -219,18 +219,27 @@ fn used_with_same_file(flags: &Flags) -> Vec<Bypassed> {
         Some(setting) => PathBuf::from(&setting.value),
         None => format!("{}.quorate", flags.text("name")).into(),
     };
-    let beside = file.with_file_name(named);
-    let mut found = vec![entry(beside, "beside the configuration file", false)];
+    // The file may be a link into the folder in which the member was first started.
+    let files = Vec::from_iter(file.canonicalize().into_iter().chain([file.clone()]));
+    let mut found = Vec::from_iter(files.iter().map(|file| {
+        // A service's user may not read what another user's start has created.
+        let beside = file.with_file_name(&named);
+        let exists = beside.exists();
+        entry(beside, "beside the configuration file", exists)
+    }));
     let Some(note) = note(flags) else {
         return found;
     };
-    let reason = format!(
-        "an earlier start has used it, says {}; delete that file if the data is gone",
-        note.display()
-    );
-    let noted = fs::read(&note).unwrap_or_default();
-    for line in noted.split(|&it| it == b'\n').filter(|it| !it.is_empty()) {
-        found.push(entry(OsStr::from_bytes(line).into(), &reason, true));
+    for file in &files {
+        let note = file.with_file_name(note.file_name().unwrap_or_default());
+        let reason = format!(
+            "an earlier start has used it, says {}; delete that file if the data is gone",
+            note.display()
+        );
+        let noted = fs::read(&note).unwrap_or_default();
+        for line in noted.split(|&it| it == b'\n').filter(|it| !it.is_empty()) {
+            found.push(entry(OsStr::from_bytes(line).into(), &reason, true));
+        }
     }
     // The service may not write the note.
     if chosen_dir(flags).is_none()

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf, absolute};
 
 use quorate_core::start::{OtherData, OtherKind};
-use quorate_runtime::member_in;
+use quorate_runtime::{log_owners, member_in};
 use quorate_storage::layout::REPLACED;
 use quorate_util::files;
 use tracing::debug;
@@ -32,7 +32,21 @@ pub(super) fn find(settings: &Settings) -> Vec<OtherData> {
         let (path, connection) = (path.display().to_string(), "next to the data directory");
         OtherData::new(path, OtherKind::Replaced, connection.to_owned())
     }));
+    found.extend(log_owner(settings).map(|path| {
+        let (path, connection) = (path.display().to_string(), "its log is in --wal-dir");
+        OtherData::new(path, OtherKind::Quorate, connection.to_owned())
+    }));
     found
+}
+
+/// Several members may share `--wal-dir`, and one that joins anew may leave its old log there.
+fn log_owner(settings: &Settings) -> Option<PathBuf> {
+    let cluster = &settings.cluster;
+    let owners = log_owners(settings.wal_dir.as_ref().filter(|_| cluster.may_format)?);
+    owners.into_iter().find(|path| {
+        member_in(path)
+            .is_some_and(|it| it.name == cluster.name && it.peer_urls == cluster.peer_urls)
+    })
 }
 
 /// A warning for a new member whose data would not be on the volume that was meant for it.

@@ -345,6 +345,14 @@ pub(super) fn find_log(
     }
 }
 
+/// The data directories that have last used the logs in `wal_dir`.
+#[doc(hidden)]
+#[must_use]
+pub fn log_owners(wal_dir: &Path) -> Vec<PathBuf> {
+    let logs = fs::read_dir(wal_dir).into_iter().flatten().flatten();
+    logs.filter_map(|it| owner_of(&it.path())).collect()
+}
+
 fn subdirectory(wal_dir: &Path, disk: DiskId) -> PathBuf {
     wal_dir.join(format!("{PREFIX}{:032x}", disk.0))
 }

@@ -1,5 +1,7 @@
 //! Tests that a member finds its data directory, or says where that is.
 
+use std::process::Command;
+
 use super::folders::{Folders, dry_run};
 use crate::support::files::files;
 
@@ -28,6 +30,41 @@ fn a_service_does_not_start_empty_after_a_start_by_hand() {
     folders.expect_data("a");
     folders.kill("a");
     folders.refuses('a', "", "state holds quorate data");
+}
+
+#[test]
+fn a_linked_configuration_and_a_moved_log_lead_to_the_data() {
+    let mut folders = Folders::with_data("a");
+    folders.start("a", "--wal-dir log");
+    folders.expect_data("a");
+    folders.kill("a");
+    folders.refuses(
+        'a',
+        "--data-dir wrong --wal-dir log",
+        "its log is in --wal-dir",
+    );
+    folders.shell("mv a first && mkdir a");
+    folders.shell("cd a && ln -s ../first/*.yaml ../first/*.crt ../first/*.key .");
+    folders.refuses('a', "", "first/a.quorate holds quorate data");
+}
+
+#[test]
+fn data_that_the_services_user_may_not_read_counts_too() {
+    let mut folders = Folders::with_data("a");
+    folders.kill("a");
+    let mut service = folders.command('a', "");
+    if rustix::process::geteuid().is_root() {
+        let member = std::mem::replace(&mut service, Command::new("setpriv"));
+        service
+            .arg("--bounding-set=-all")
+            .current_dir(folders.path("a"));
+        service.arg(member.get_program()).args(member.get_args());
+    }
+    service.env("QUORATE_DEFAULT_DATA_DIR", folders.path("state"));
+    folders.shell("chmod 0 a/a.quorate");
+    let printed = dry_run(&mut service, "refuse");
+    folders.shell("chmod 700 a/a.quorate");
+    assert!(printed.contains("holds unreadable data"), "{printed}");
 }
 
 #[test]

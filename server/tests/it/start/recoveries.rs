@@ -130,6 +130,42 @@ fn of_survivors_that_are_forced_together_or_in_turn_only_one_serves() {
 }
 
 #[test]
+fn a_second_survivor_is_refused_although_the_first_restarts_at_another_address() {
+    let mut folders = Folders::with_data("abc");
+    let flags = folders.emergency_flags("a");
+    folders.kill("abc");
+    let url = format!("https://{}", free_port());
+    let moved = format!("--listen-peer-urls {url} --initial-advertise-peer-urls {url}");
+    folders.start("a", &format!("{flags} {moved}"));
+    folders.expect_data("a");
+    folders.kill("a");
+    folders.start("b", &format!("{flags} --initial-cluster a={url}"));
+    folders.start("a", &moved);
+    folders.wait_for_failure("b");
+    assert!(folders.log('b').contains("already serves a forced cluster"));
+}
+
+#[test]
+fn going_back_after_further_recoveries_raises_the_revision() {
+    let mut folders = Folders::with_data("ab");
+    let flags = folders.emergency_flags("a");
+    folders.start("a", &flags);
+    folders.wait_for_failure("b");
+    for flags in ["", "--force-new-cluster"].repeat(2) {
+        folders.start("a", flags);
+        folders.expect_data("a");
+    }
+    let (revision, back) = (
+        folders.header("a", "revision"),
+        folders.emergency_flags("a"),
+    );
+    folders.kill("a");
+    folders.start("b", &back);
+    folders.expect_data("b");
+    assert!(folders.header("b", "revision") > revision);
+}
+
+#[test]
 fn going_back_as_advised_raises_the_revision() {
     // The revision is then ahead of the clock, which alone would keep it rising.
     let (mut folders, _) = after_emergency();
