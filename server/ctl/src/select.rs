@@ -5,8 +5,8 @@
 
 use std::ffi::OsString;
 
-use clap::Parser;
 use clap::error::{ContextKind, ErrorKind};
+use clap::{CommandFactory as _, Parser};
 
 use crate::cli::{Cli, Command};
 use crate::error::{Error, Result, exit};
@@ -34,6 +34,7 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         true => None,
         false => take_api_flag(&mut arguments),
     };
+    keep_flag_as_value(&mut arguments);
     let selection = match (flag, variable("API").as_deref()) {
         (Some("v3"), _) => Selection::V3ByFlag,
         (Some(_), _) | (None, Some("2" | "v2")) => Selection::V2,
@@ -147,6 +148,36 @@ fn take_api_flag(arguments: &mut Vec<OsString>) -> Option<&'static str> {
         }
     }
     found
+}
+
+/// Moves one of the [`V3Flags`] behind `--` if it stands where a v2 write has its value, and no
+/// other value follows. Releases up to 0.4.0 did not know these flags, and stored such a word.
+fn keep_flag_as_value(arguments: &mut Vec<OsString>) {
+    /// No real argument can contain this.
+    const MARK: &str = "\0";
+
+    let is_value = |&position: &usize| {
+        let mut marked = arguments.clone();
+        marked[position] = MARK.into();
+        let marked = go_flags::normalize(Cli::command(), marked.into_iter());
+        let matches = Cli::command()
+            .try_get_matches_from(marked)
+            .unwrap_or_default();
+        matches.subcommand().is_some_and(|(_, command)| {
+            let words = |id| command.try_get_raw(id).ok().flatten().into_iter().flatten();
+            words("value").chain(words("_surplus")).eq([MARK])
+        })
+    };
+    let end = arguments.iter().take_while(|it| *it != "--").count();
+    if V3Flags::are_among(arguments)
+        && let Some(position) = (1..end)
+            .filter(|&it| V3Flags::are_among(&arguments[it..=it]))
+            .find(is_value)
+    {
+        arguments.truncate(end);
+        let value = arguments.remove(position);
+        arguments.extend(["--".into(), value]);
+    }
 }
 
 /// Whether a line that is valid in both sets goes to v2 first.

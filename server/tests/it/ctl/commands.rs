@@ -24,6 +24,29 @@ async fn options_can_come_from_scripts() {
 }
 
 #[tokio::test]
+async fn a_flag_of_v3_in_the_place_of_a_v2_value_is_stored() {
+    let (_server, ctl) = with_server(&[]).await;
+    for (key, word) in (0..).zip([
+        "--max-request-bytes=1000",
+        "-max-recv-bytes=many",
+        "--insecure-skip-tls-verify",
+        "--insecure-transport=false",
+        "--auth-jwt-token",
+        "--keepalive-time=5s",
+        "--keepalive-timeout=5s",
+    ]) {
+        for command in ["mk", "update", "--max-recv-bytes=9999 set"] {
+            let printed = ctl.ok(&format!("{command} /{key} {word} --ttl 600")).await;
+            assert_eq!(printed.trim_end(), word);
+        }
+        assert_eq!(ctl.ok(&format!("get /{key}")).await.trim_end(), word);
+    }
+    for rest in ["--keepalive-time 5s text", "text --keepalive-time=5s"] {
+        assert_eq!(ctl.ok(&format!("set /a {rest}")).await, "text\n");
+    }
+}
+
+#[tokio::test]
 async fn tls_mistakes_are_explained() {
     let pair = |name| format!("--cert-file={0} --key-file={0}", tls_fixture(name));
     let flags = format!(
