@@ -26,6 +26,10 @@ impl S3Options {
         let mut location = Location::new(url);
         location.s3_endpoint.clone_from(&self.s3_endpoint);
         location.s3_ca_file.clone_from(&self.s3_ca_file);
+        location.on_wait = Some(|notice| match tracing::enabled!(tracing::Level::WARN) {
+            true => tracing::warn!("{notice}"),
+            false => output::warn_all([notice]),
+        });
         location
     }
 }

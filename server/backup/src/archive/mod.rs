@@ -59,6 +59,8 @@ pub struct Location {
     pub identity_file: Option<PathBuf>,
     /// Whether a missing directory is created.
     pub creates: bool,
+    /// Gets the notice that reads wait for a store that throttles them. By default it is logged.
+    pub on_wait: Option<fn(&str)>,
 }
 
 impl Location {

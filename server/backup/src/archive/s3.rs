@@ -6,7 +6,9 @@ use std::time::Duration;
 use std::{env, io};
 
 use async_trait::async_trait;
-use http::{Request, Response, Uri};
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::client::legacy::connect::HttpConnector as TcpConnector;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
@@ -18,7 +20,9 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, ObjectStore, RetryConfig};
 use quorate_client::http1::{self, Hosts, carrier, causes};
 use quorate_tls::{PemFile, Verifier};
-use tokio::time::timeout;
+use quorate_util::{LogThrottle, random};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
 
 use super::{Error, Location, other};
 
@@ -31,6 +35,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const BYTES_PER_SECOND_MIN: u64 = 16_000;
 
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
+/// How long a read waits for a store that throttles. It exceeds the time for which `object_store`
+/// retries, so that does not begin again. A failed write is reported, and repeated by its caller.
+const THROTTLING_MAX: Duration = Duration::from_secs(120);
+const PAUSE_MILLIS_MIN: u64 = 100;
+const PAUSE_MILLIS_MAX: u64 = 4_000;
+const NOTICE_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) fn open(target: &str, location: &Location) -> Result<Arc<dyn ObjectStore>, Error> {
     let (bucket, prefix) = target.split_once('/').unwrap_or((target, ""));
@@ -59,7 +70,11 @@ pub(super) fn open(target: &str, location: &Location) -> Result<Arc<dyn ObjectSt
         retry_timeout: REQUEST_TIMEOUT,
         ..RetryConfig::default()
     };
-    let builder = builder.with_http_connector(Client(client));
+    let builder = builder.with_http_connector(Client {
+        http: client,
+        on_wait: location.on_wait.unwrap_or(|notice| warn!("{notice}")),
+        notices: Arc::new(LogThrottle::new(1, NOTICE_INTERVAL)),
+    });
     let prefix = Path::parse(prefix).map_err(other)?;
     let store = builder.with_retry(retry).build()?;
     Ok(Arc::new(PrefixStore::new(store, prefix)))
@@ -116,7 +131,11 @@ fn check(builder: &AmazonS3Builder) -> Result<(), Error> {
 }
 
 #[derive(Clone, Debug)]
-struct Client(http1::HttpClient);
+struct Client {
+    http: http1::HttpClient,
+    on_wait: fn(&str),
+    notices: Arc<LogThrottle>,
+}
 
 impl HttpConnector for Client {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -127,12 +146,43 @@ impl HttpConnector for Client {
 #[async_trait]
 impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let failed = |kind, text| HttpError::new(kind, io::Error::other::<String>(text));
         let (head, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
+        let (began, mut pause_millis) = (Instant::now(), PAUSE_MILLIS_MIN);
+        loop {
+            let response = self.send(head.clone(), body.clone()).await?;
+            let status = response.status();
+            let is_throttled = matches!(
+                status,
+                StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS
+            );
+            if !is_throttled || !head.method.is_safe() || began.elapsed() >= THROTTLING_MAX {
+                return Ok(response);
+            }
+            if self.notices.allow(()) {
+                (self.on_wait)(&format!(
+                    "the S3 store responds with {status}; waiting up to {} s for each read",
+                    THROTTLING_MAX.as_secs()
+                ));
+            }
+            // Parallel reads must not all return at the same moment.
+            sleep(Duration::from_millis(
+                pause_millis + random::below(pause_millis),
+            ))
+            .await;
+            pause_millis = (2 * pause_millis).min(PAUSE_MILLIS_MAX);
+        }
+    }
+}
+
+impl Client {
+    async fn send(&self, head: Parts, body: Bytes) -> Result<HttpResponse, HttpError> {
+        let failed = |kind, text| HttpError::new(kind, io::Error::other::<String>(text));
         let limit = REQUEST_TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_SECOND_MIN);
         let late = |elapsed| HttpError::new(HttpErrorKind::Timeout, elapsed);
-        let response = self.0.request(Request::from_parts(head, Full::new(body)));
+        let response = self
+            .http
+            .request(Request::from_parts(head, Full::new(body)));
         let response = timeout(limit, response).await.map_err(late)?;
         let response = response.map_err(|it| failed(HttpErrorKind::Request, causes(&it)))?;
         let (head, body) = response.into_parts();

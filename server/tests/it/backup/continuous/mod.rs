@@ -11,6 +11,7 @@ mod health;
 mod operation;
 mod resources;
 mod rules;
+mod s3;
 mod stores;
 
 use std::collections::BTreeMap;
