@@ -178,6 +178,11 @@ impl GrpcClient {
         Ok(client)
     }
 
+    /// Replaces all metadata of later calls, including the header for failover.
+    pub fn set_headers(&mut self, headers: HeaderMap) {
+        self.metadata = MetadataMap::from_headers(headers);
+    }
+
     /// Logs in, and uses the token for later calls.
     pub async fn authenticate(&mut self, user: &str, password: &str) -> Result<(), Status> {
         // etcd refuses a login that carries an expired token.

@@ -24,6 +24,7 @@ mod hints;
 mod jwt_key;
 mod logs;
 pub(crate) mod memory;
+mod otel;
 mod proxy;
 mod settings;
 mod shared;
@@ -141,6 +142,9 @@ pub fn parse_as(
     let settings = collect(&mut flags, given, &mut warnings)
         .and_then(|()| Settings::check(&flags, &mut warnings));
     let mut settings = settings.map_err(|error| flags.origins().name(error))?;
+    if let Some(trace) = &mut settings.trace {
+        trace.variables = otel::OtelVariables::read(&sources.environment, &mut warnings);
+    }
     doubts::check_paths(&settings, &mut warnings);
     (settings.warnings, settings.doubts) = (warnings.all, warnings.doubts);
     let is_pipe = flags.path("config-file").is_some_and(|it| !it.is_file());

@@ -3,6 +3,7 @@
 use http::uri::Authority;
 
 use super::flags::Flags;
+use super::otel::OtelVariables;
 use super::warnings::Warnings;
 use super::{UsageError, values};
 
@@ -12,6 +13,7 @@ pub(crate) struct TraceOptions {
     pub(crate) service_name: String,
     pub(crate) instance_id: Option<String>,
     pub(crate) samples_per_million: u32,
+    pub(crate) variables: OtelVariables,
 }
 
 impl TraceOptions {
@@ -39,6 +41,7 @@ impl TraceOptions {
                 values::count,
                 0..=1_000_000,
             )?,
+            variables: OtelVariables::default(),
         }))
     }
 }

@@ -9,6 +9,7 @@
 //! The SDK's own tracer is not used, because it would put span objects on every request's path.
 
 mod export;
+mod retry;
 mod span;
 
 use std::sync::Arc;

@@ -10,14 +10,27 @@ import secrets
 import signal
 import socket
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from oteltest.sink import GrpcSink
 from oteltest.sink.handler import RequestHandler
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
-from launcher import Member, argument_parser, b64, equal, eventually, free_port, run, run_cases
+from launcher import (
+    Member,
+    argument_parser,
+    b64,
+    equal,
+    eventually,
+    free_port,
+    new_directory,
+    run,
+    run_cases,
+)
 
 KEY = b"\x0a\x0b/secret-key"
 CALLS = [
@@ -52,14 +65,50 @@ class Collector(RequestHandler):
     handle_metrics = handle_logs
 
 
+class ScriptedCollector(grpc.GenericRpcHandler):
+    """Fails its first exports with `errors`, each a code and the seconds of a RetryInfo."""
+
+    def __init__(self, errors=(), credentials=None):
+        self.errors, self.times, self.batches, self.port = list(errors), [], [], free_port()
+        self.server = grpc.server(ThreadPoolExecutor(1), handlers=[self])
+        credentials = credentials or grpc.insecure_server_credentials()
+        self.server.add_secure_port(f"127.0.0.1:{self.port}", credentials)
+        self.server.start()
+
+    def service(self, _):
+        parse = ExportTraceServiceRequest.FromString
+        return grpc.unary_unary_rpc_method_handler(self.export, parse)
+
+    def export(self, request, context):
+        self.times.append(time.monotonic())
+        self.headers = dict(context.invocation_metadata())
+        if self.errors:
+            code, seconds = self.errors.pop(0)
+            if seconds:
+                kind = field(1, b"type.googleapis.com/google.rpc.RetryInfo")
+                details = field(3, kind + field(2, field(1, bytes([8, seconds]))))
+                context.set_trailing_metadata([("grpc-status-details-bin", details)])
+            context.abort(grpc.StatusCode[code], f"refused {self.headers}")
+        [spans] = request.resource_spans
+        self.resource = attributes(spans.resource)
+        self.batches.append(sum(len(scope.spans) for scope in spans.scope_spans))
+        return b""
+
+
+def field(number, data):
+    return bytes([number << 3 | 2, len(data)]) + data
+
+
 def attributes(message):
     return {it.key: it.value.ListFields()[0][1] for it in message.attributes}
 
 
-def traced_member(server, port, *flags):
+def traced_member(server, port, *flags, **variables):
     prefix = "--experimental-distributed-tracing"
     flags = [f"{prefix}-address=127.0.0.1:{port}", f"{prefix}-instance-id=one", *flags]
-    member = Member(server, "default", None, "--experimental-enable-distributed-tracing", *flags)
+    flags.insert(0, "--experimental-enable-distributed-tracing")
+    env = ["env", *(f"OTEL_{name}={value}" for name, value in variables.items())]
+    member = Member(server, "default", None, *flags, prefix=env)
     member.wait_ready()
     return member
 
@@ -158,10 +207,61 @@ def an_unusable_flag_only_turns_tracing_off(server):
     equal(collector.spans, [])
 
 
+def make_spans(member, count):
+    with channel_to(member) as channel:
+        for number in range(count):
+            channel.unary_unary("/etcdserverpb.KV/Range")(KEY, metadata=parent(number + 1))
+            time.sleep(0.02)
+
+
+def variables_and_batches_work_as_in_etcd(server):
+    folder = new_directory() / "cluster"
+    run(f"{server}ctl", "init", folder, "a=127.0.0.1")
+    key, cert, ca = (folder / "a" / it for it in ["server.key", "server.crt", "client-ca.crt"])
+    variables = {
+        "EXPORTER_OTLP_CERTIFICATE": ca,
+        "EXPORTER_OTLP_HEADERS": "replaced=yes",
+        "EXPORTER_OTLP_TRACES_HEADERS": "Authorization=Basic%20a+b==, x-bin = raw",
+        "RESOURCE_ATTRIBUTES": "site=a%2Cb, service.name=overridden",
+    }
+    for program in [server, "etcd"]:
+        tls = grpc.ssl_server_credentials([(key.read_bytes(), cert.read_bytes())])
+        collector = ScriptedCollector(credentials=tls)
+        with traced_member(program, collector.port, **variables) as member:
+            started = time.monotonic()
+            make_spans(member, 50)
+            eventually("the spans", lambda it=collector: sum(it.batches) == 50)
+            assert len(collector.batches) <= (time.monotonic() - started) / 5 + 1
+        collector.headers.pop("user-agent", None)
+        equal(collector.headers, {"authorization": "Basic a+b==", "x-bin": b"raw"})
+        equal([collector.resource[it] for it in ["site", "service.name"]], ["a,b", "etcd"])
+
+
+def only_temporary_errors_are_retried_and_no_header_is_logged(server):
+    final = [("UNAUTHENTICATED", 0), ("RESOURCE_EXHAUSTED", 0)]
+    collector = ScriptedCollector([*final, ("RESOURCE_EXHAUSTED", 3), ("UNAVAILABLE", 0)])
+    variables = {
+        "EXPORTER_OTLP_HEADERS": "authorization=Bearer hunter2",
+        "EXPORTER_OTLP_TRACES_HEADERS": "hunter2",
+        "BSP_MAX_EXPORT_BATCH_SIZE": 1,
+        "TRACES_SAMPLER": "always_on",
+    }
+    with traced_member(server, collector.port, "--log-level=debug", **variables) as member:
+        make_spans(member, 3)
+        eventually("the last span", lambda: collector.batches == [1])
+        assert "quorate_trace_spans_dropped_total 2\n" in member.send("GET", "/metrics").text
+        for warning in ["ignoring OTEL_EXPORTER_OTLP_TRACES_HEADERS", "SAMPLER", "refused"]:
+            member.expect(warning)
+        assert "hunter2" not in member.output() + member.send("GET", "/debug/vars").text
+    assert collector.times[3] - collector.times[2] >= 3, collector.times
+
+
 if __name__ == "__main__":
     cases = [
         names_parents_and_codes_equal_etcds,
         each_request_has_one_span_without_secrets,
+        variables_and_batches_work_as_in_etcd,
+        only_temporary_errors_are_retried_and_no_header_is_logged,
         a_hung_collector_only_loses_spans,
         an_unusable_flag_only_turns_tracing_off,
     ]
