@@ -100,7 +100,14 @@ need_burst_clients() {
     need tc iproute2
     need npm npm
     cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
+    need haproxy haproxy
+    # Up to 1.80, gRPC's C core does not notice a raised limit on streams.
+    cached grpclib-and-grpcio-1.80 from_pypi grpclib==0.4.9 'grpcio==1.80.*'
     need_python_clients
+}
+
+burst_libraries() {
+    timeout 1800 "$tools/grpclib-and-grpcio-1.80/bin/python3" "$interop/bursts/libraries" "$@"
 }
 
 bursts() {
@@ -111,6 +118,7 @@ gate_bursts_full() {
     local PATH=$PATH:/usr/sbin
     need_burst_clients
     need_optimized quorate
+    burst_libraries "${optimized:?}/quorate"
     bursts "${optimized:?}/quorate"
 }
 
@@ -126,6 +134,7 @@ gate_v3_clients() {
     NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 600 \
         "$interop/libraries/libraries.py" "$quorate"
     bursts "$quorate" --memory 512 --bursts slow-gets large-puts streams
+    burst_libraries "$quorate" --memory 512 --idle 300
     # Patroni depends on dnspython, which the CoreDNS test uses too.
     PATH=$tools/patroni-4.1/bin:$PATH
     timeout 600 "$interop/patroni/dcs.py" "$quorate"

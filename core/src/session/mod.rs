@@ -14,7 +14,7 @@
 //! | [`Renewal`] | The request for the keepalives that arrive together |
 //! | [`Admission`] | When a client gets memory, and which clients lose theirs |
 //! | [`Quotas`], [`Rates`] | Whether a write fits its prefix, and when a request may start |
-//! | [`StreamLimit`] | How many streams a connection is invited to open |
+//! | [`Allowance`] | How much an HTTP/2 connection may send |
 //! | [`FairQueue`] | Whose turn it is for a write or for large work |
 //! | [`Contender`], [`Observer`] | Locks and elections |
 //! | [`Credit`], [`Outbox`], [`Pacer`] | Flow control and pacing of the events of both APIs |
@@ -35,13 +35,15 @@ mod watch_set;
 mod windows;
 
 pub use admission::{
-    AccountId, Admission, AdmissionOutput, BODY_COPIES, Cause, ChargeKind, Claim, Demand,
-    Direction, Eviction, FairQueue, Measure, OpenAccount, Prepaid, QueuePlace, Quotas, RATE_MIN,
-    Rates, Reservation, RuleCounts, StreamLimit, Vacancy, WAIT_MAX, WaitId, WriteWeight,
+    AccountId, Admission, AdmissionOutput, Allowance, BODY_COPIES, Cause, ChargeKind, Claim,
+    Demand, Direction, Eviction, FairQueue, Measure, OpenAccount, Prepaid, QueuePlace, Quotas,
+    RATE_MIN, Rates, Reservation, RuleCounts, Vacancy, WAIT_MAX, WaitId, WriteWeight,
 };
 pub use authorization::{Authorization, Completion, Step};
 #[doc(hidden)]
-pub use compat::{Class, Holder, MemoryBudget};
+pub use compat::memory_budget::{Class, Holder, MemoryBudget};
+#[doc(hidden)]
+pub use compat::stream_limit::StreamLimit;
 pub use contender::{Contender, ContenderStep};
 pub use delivery::{Credit, Outbox, Pacer};
 pub use observer::{Observer, ObserverStep};

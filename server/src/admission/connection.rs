@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 
-use quorate_core::session::{Direction, Measure, RATE_MIN};
+use quorate_core::session::{Allowance, Direction, Measure, RATE_MIN};
 use quorate_runtime::Owner;
 use tokio::sync::SetOnce;
 
@@ -24,7 +24,7 @@ struct State {
     is_trusted: AtomicBool,
     is_multiplexed: AtomicBool,
     is_draining: AtomicBool,
-    has_kept_alive: AtomicBool,
+    has_backlog: AtomicBool,
     /// Whether a burst has ever failed for lack of a leader, so that core must be asked.
     has_lacked_leader: AtomicBool,
     requests: AtomicUsize,
@@ -42,7 +42,7 @@ impl ConnectionRecord {
             is_trusted: AtomicBool::new(false),
             is_multiplexed: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
-            has_kept_alive: AtomicBool::new(false),
+            has_backlog: AtomicBool::new(false),
             has_lacked_leader: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             unreported_bytes: Default::default(),
@@ -122,20 +122,28 @@ impl ConnectionRecord {
         }
     }
 
-    /// Whether a call that `lacks_leader` has already waited for one in its client.
+    /// Whether a call that `lacks_leader` has already waited for one behind its burst.
     pub(crate) fn has_waited_for_leader(&self, lacks_leader: impl FnOnce() -> bool) -> bool {
         self.0.has_lacked_leader.load(Relaxed)
             && lacks_leader()
             && self.update_now(Core::has_waited_for_leader)
     }
 
-    /// Whether it has asked for a stream of lease keepalives.
-    pub(crate) fn has_kept_alive(&self) -> bool {
-        self.0.has_kept_alive.load(Relaxed)
+    /// What an HTTP/2 connection may do in its next turn.
+    pub(crate) fn allowance(&self, has_backlog: bool) -> Allowance {
+        self.0.has_backlog.store(has_backlog, Relaxed);
+        self.update(|core, id| core.allowance(id, has_backlog))
     }
 
-    pub(super) fn on_keepalive_stream(&self) {
-        self.0.has_kept_alive.store(true, Relaxed);
+    /// Whether calls were waiting to start when its last turn began.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.0.has_backlog.load(Relaxed)
+    }
+
+    pub(super) fn wake_for_backlog(&self) {
+        if self.has_backlog() {
+            self.wake();
+        }
     }
 
     pub(super) fn on_request_opened(&self) {
@@ -144,6 +152,7 @@ impl ConnectionRecord {
 
     pub(super) fn on_request_closed(&self) {
         self.0.requests.fetch_sub(1, Relaxed);
+        self.wake_for_backlog();
     }
 }
 

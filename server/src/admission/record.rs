@@ -127,9 +127,6 @@ impl Record {
         if self.0.prepaid.covers_handler(kind) {
             return Ok(());
         }
-        if kind == ChargeKind::Keepalive {
-            self.connection().on_keepalive_stream();
-        }
         if kind != ChargeKind::Brief {
             self.set_lasting();
         }
@@ -137,12 +134,10 @@ impl Record {
         Box::pin(self.hold(kind, bytes)).await
     }
 
-    /// Lets the client open another stream beside this request, which may stay open for long.
+    /// Records that this request may stay open for long, and so is no part of a burst.
     pub(crate) fn set_lasting(&self) {
         self.update(Core::set_lasting);
-        if self.connection().is_multiplexed() {
-            self.connection().wake();
-        }
+        self.connection().wake_for_backlog();
     }
 
     /// The bytes of the request's body that its first charge covers.

@@ -43,8 +43,8 @@ pub struct V3Options {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Http2Options {
     pub(crate) streams_max: u32,
-    /// Whether `streams_max` is announced as it is, instead of a share of the client budget.
-    pub(crate) is_limit_fixed: bool,
+    /// Whether `streams_max` is announced as it is, even if the client budget is too small for it.
+    pub(crate) is_limit_given: bool,
     /// The silence after which the server sends a ping, unless pings are disabled.
     pub(crate) ping_interval: Option<Duration>,
     pub(crate) ping_timeout: Duration,
@@ -97,7 +97,7 @@ impl Http2Options {
         let sends_pings = !ping_interval.is_zero() && !ping_timeout.is_zero();
         Ok(Self {
             streams_max: u32::try_from(streams_max).unwrap_or(u32::MAX),
-            is_limit_fixed: given.is_some_and(|it| it > 0),
+            is_limit_given: given.is_some_and(|it| it > 0),
             ping_interval: sends_pings.then_some(ping_interval),
             ping_timeout,
         })

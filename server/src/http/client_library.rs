@@ -42,12 +42,6 @@ pub(crate) fn is_grpc_go(headers: &HeaderMap) -> bool {
     text(headers.get(USER_AGENT)).contains("grpc-go")
 }
 
-/// The major version of gRPC's C core, which the clients for Python, C++, Ruby and PHP use.
-pub(crate) fn grpc_c_core_version(headers: &HeaderMap) -> Option<u32> {
-    let (_, version) = text(headers.get(USER_AGENT)).split_once("grpc-c/")?;
-    version.split('.').next()?.parse().ok()
-}
-
 /// Whether the client looks like python-etcd, which changes endpoints after a broken connection,
 /// but never because of an HTTP status.
 pub(crate) fn needs_broken_connection(headers: &HeaderMap) -> bool {

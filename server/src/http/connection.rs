@@ -172,7 +172,6 @@ async fn serve_tls(
         return Ok(());
     };
     session.on_tls(secured.name);
-    session.offers_http_1 = secured.offers_http_1;
     if secured.is_http_2 {
         http2::serve(secured.stream, session).await
     } else {
@@ -208,8 +207,6 @@ pub(super) struct Session<H> {
     pub(super) service: Service<H>,
     pub(super) connection: Connection,
     speaks_tls: bool,
-    /// Whether the client has offered HTTP/1.1 in its TLS handshake, which few gRPC libraries do.
-    pub(super) offers_http_1: bool,
     /// Whether the client had to present a certificate.
     is_certified: bool,
     name: Option<CommonName>,
@@ -221,7 +218,6 @@ impl<H: Handler> Session<H> {
             service,
             connection,
             speaks_tls: false,
-            offers_http_1: false,
             is_certified: false,
             name: None,
         }

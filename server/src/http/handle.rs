@@ -29,6 +29,8 @@ pub(super) struct State {
     /// For HTTP/2, see [`pacing`](super::quirks::pacing).
     pub(super) unanswered_frames: AtomicUsize,
     pub(super) windows: Windows,
+    /// For HTTP/2, the input that requests have taken out of h2, and their handlers have not read.
+    pub(super) unread_bytes: AtomicUsize,
 }
 
 // The released `Connection` is unwind safe. A panic leaves no field half updated.
@@ -45,6 +47,7 @@ impl Connection {
             undelivered_bytes: AtomicUsize::new(0),
             unanswered_frames: AtomicUsize::new(0),
             windows: Windows::default(),
+            unread_bytes: AtomicUsize::new(0),
         }))
     }
 

@@ -192,7 +192,7 @@ impl Listeners {
     pub(crate) fn with_few_streams(self) -> Self {
         self.with_http2(Http2Options {
             streams_max: 4,
-            is_limit_fixed: true,
+            is_limit_given: true,
             ..Http2Options::default()
         })
     }

@@ -75,7 +75,6 @@ pub use DeferredTls as LaterTls;
 pub(crate) struct Secured {
     pub(crate) stream: TlsStream<Stream>,
     pub(crate) is_http_2: bool,
-    pub(crate) offers_http_1: bool,
     pub(crate) name: Option<CommonName>,
 }
 
@@ -174,10 +173,6 @@ impl Tls {
         // SNI never carries an IP address, so without it the client expects the local address.
         let server_name = started.client_hello().server_name().map(str::to_owned);
         let server_name = server_name.unwrap_or_else(|| local_ip.to_string());
-        let offers_http_1 = started
-            .client_hello()
-            .alpn()
-            .is_some_and(|mut offered| offered.any(|it| it == b"http/1.1"));
         let permit = SIGNING_PERMITS.with(Arc::clone).acquire_owned().await;
         yield_now().await;
         // Yielding with the permit put this task at the back of the run queue, so other clients'
@@ -204,7 +199,6 @@ impl Tls {
         let name = self.user(session.peer_certificates().unwrap_or_default());
         Ok(Secured {
             is_http_2: session.alpn_protocol() == Some(H2),
-            offers_http_1,
             name,
             stream,
         })

@@ -81,10 +81,10 @@ async fn every_http_version_works_over_every_tls_version() {
 }
 
 #[tokio::test]
-async fn a_general_http_client_gets_no_low_limit_on_streams() {
+async fn every_client_gets_the_same_limit_on_streams() {
     let files = TlsFiles::new();
     let server = files.serve(&[HTTPS, "--client-memory-bytes=16MiB"]).await;
-    for (protocols, limit) in [(&["h2"][..], 51_u32), (&["h2", "http/1.1"], 65_536)] {
+    for protocols in [&["h2"][..], &["h2", "http/1.1"]] {
         let mut tls_client = files.tls_client();
         tls_client.protocols = protocols.iter().map(|p| p.as_bytes().to_vec()).collect();
         let mut stream = tls_client.connect(server.address).await.expect("TLS");
@@ -94,7 +94,7 @@ async fn a_general_http_client_gets_no_low_limit_on_streams() {
         stream.read_exact(&mut settings).await.expect("settings");
         // SETTINGS_MAX_CONCURRENT_STREAMS is 3.
         let found = settings.chunks(6).find_map(|it| it.strip_prefix(&[0, 3]));
-        assert_eq!(found, Some(&limit.to_be_bytes()[..]), "{protocols:?}");
+        assert_eq!(found, Some(&832_u32.to_be_bytes()[..]), "{protocols:?}");
     }
     server.stop().await;
 }

@@ -4,8 +4,8 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::ops::Bound;
 
+use super::bursts::BURST_REQUESTS;
 use super::requests::REQUEST_BYTES;
-use super::streams::BURST_REQUESTS;
 use super::{
     AccountId, Admission, AdmissionOutput, BODY_COPIES, ChargeKind, Lane, OVERDUE, QueuePlace,
     REFUSAL_PERIOD, UPLOAD_TURN, Waiter, eviction,
@@ -37,10 +37,10 @@ impl<H: Clone, W> Admission<H, W> {
         let (account, connection) = (&self.accounts[id.0], self.connection(id));
         let is_upload = kind == ChargeKind::Upload;
         // Waiting costs the memory that the request holds, and the body that arrives meanwhile.
-        // HTTP/1 leaves that body in the socket.
-        let is_buffered = is_upload && connection.is_multiplexed;
-        let buffered =
-            (bytes / BODY_COPIES).min(connection.stream_window) * usize::from(is_buffered);
+        // HTTP/1 leaves that body in the socket, and a narrow window leaves it in the client.
+        let can_narrow = connection.has_allowance && connection.is_bursting();
+        let is_buffered = is_upload && connection.is_multiplexed && !can_narrow;
+        let buffered = (bytes / BODY_COPIES).min(self.stream_window()) * usize::from(is_buffered);
         // A large result that only needs a little more to be sent is about to free its memory.
         let is_finishing = kind == ChargeKind::Brief
             && !account.is_lasting
@@ -109,6 +109,7 @@ impl<H: Clone, W> Admission<H, W> {
         };
         self.sequence += 1;
         self.waiting_bytes += cost;
+        self.connection_mut(id).waiting += 1;
         self.accounts[id.0].stalled_since = None;
         self.accounts[id.0].transfer = None;
         let waiter = Waiter {
@@ -180,10 +181,6 @@ impl<H: Clone, W> Admission<H, W> {
             self.set_lasting(id);
         }
         let connection = &mut self.connections[self.accounts[id.0].connection];
-        if kind == ChargeKind::Keepalive && !self.accounts[id.0].is_keepalive {
-            self.accounts[id.0].is_keepalive = true;
-            connection.keepalive_streams += 1;
-        }
         if connection.account == id {
             connection.since = now;
         } else if kind.is_lasting() && !connection.is_guest {
@@ -247,6 +244,7 @@ impl<H: Clone, W> Admission<H, W> {
     pub(super) fn dequeue(&mut self, place: QueuePlace) -> Option<Waiter<W>> {
         let waiter = self.queue.remove(&place)?;
         self.waiting_bytes -= waiter.cost;
+        self.connection_mut(waiter.account).waiting -= 1;
         Some(waiter)
     }
 }

@@ -12,6 +12,7 @@
 //! A *rule* (`store::Rule`) sets [`rates`] for a user or key prefix, or [`quotas`] for a prefix.
 
 mod backstop;
+mod bursts;
 mod eviction;
 mod fair_queue;
 mod grants;
@@ -20,7 +21,6 @@ mod progress;
 mod quotas;
 mod rates;
 mod requests;
-mod streams;
 #[cfg(test)]
 mod tests;
 mod write_window;
@@ -28,6 +28,7 @@ mod write_window;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 
+pub use bursts::Allowance;
 pub use eviction::{Cause, Eviction, Measure, Vacancy};
 pub use fair_queue::{Claim, FairQueue};
 pub use progress::{Direction, RATE_MIN, WAIT_MAX};
@@ -35,7 +36,6 @@ pub use quotas::{Quotas, Reservation};
 pub use rates::{Demand, Rates, RuleCounts, WaitId};
 pub use requests::Prepaid;
 use slab::Slab;
-pub use streams::StreamLimit;
 pub use write_window::WriteWeight;
 
 use crate::time::{Duration, Instant};
@@ -146,7 +146,8 @@ pub struct Admission<H, W> {
     lanes_moved_at: BTreeMap<Lane, Instant>,
     /// See [`Self::record_lag`].
     overloaded_at: Instant,
-    shares: streams::Shares,
+    /// The number of bursting connections.
+    bursting: usize,
     timers: eviction::Timers,
     backstop: backstop::Backstop,
     outputs: VecDeque<AdmissionOutput<H, W>>,
@@ -192,15 +193,11 @@ struct Connection {
     requests: usize,
     /// The number of its requests that [are lasting](Account::is_lasting).
     lasting: usize,
-    keepalive_streams: usize,
-    /// The number of its requests that have ended while it was bursting. It may wrap.
-    completed: usize,
-    /// Whether it has a [`StreamLimit`].
-    has_share: bool,
-    /// The flow-control window with which its streams begin.
-    stream_window: usize,
-    /// Whether its requests had reached that limit at the last poll.
-    is_at_limit: bool,
+    /// The number of its charges in the queue.
+    waiting: usize,
+    /// Whether its driver obeys an [`Allowance`].
+    has_allowance: bool,
+    is_held_back: bool,
     /// See [`Admission::has_waited_for_leader`].
     failing_until: Instant,
     is_guest: bool,
@@ -230,7 +227,6 @@ struct Account<H> {
     transfer: Option<progress::Transfer>,
     /// It may stay open for as long as its client wants.
     is_lasting: bool,
-    is_keepalive: bool,
     /// Only the transport still holds its memory, so ending it frees nothing.
     is_finished: bool,
     evicted_at: Option<Instant>,
@@ -270,7 +266,7 @@ impl<H: Clone, W> Admission<H, W> {
             burst_turn_at: Instant::default(),
             lanes_moved_at: BTreeMap::new(),
             overloaded_at: Instant::default(),
-            shares: streams::Shares::default(),
+            bursting: 0,
             timers: eviction::Timers::default(),
             backstop: backstop::Backstop::default(),
             outputs: VecDeque::new(),
@@ -287,11 +283,9 @@ impl<H: Clone, W> Admission<H, W> {
             upload_bytes: 0,
             requests: 0,
             lasting: 0,
-            keepalive_streams: 0,
-            completed: 0,
-            has_share: false,
-            stream_window: self.stream_window(),
-            is_at_limit: false,
+            waiting: 0,
+            has_allowance: false,
+            is_held_back: false,
             failing_until: Instant::default(),
             is_guest: true,
             is_established: false,
@@ -316,11 +310,7 @@ impl<H: Clone, W> Admission<H, W> {
         self.release(id, usize::MAX);
         let is_lasting = self.accounts[id.0].is_lasting;
         self.change_streams(id, |connection| {
-            if connection.account == id {
-                connection.has_share = false;
-            } else {
-                let counted = usize::from(connection.is_bursting());
-                connection.completed = connection.completed.wrapping_add(counted);
+            if connection.account != id {
                 connection.requests -= 1;
                 connection.lasting -= usize::from(is_lasting);
             }
@@ -334,7 +324,6 @@ impl<H: Clone, W> Admission<H, W> {
             return self.leave_owner(owner);
         }
         connection.upload_bytes -= account.upload_bytes;
-        connection.keepalive_streams -= usize::from(account.is_keepalive);
         // Eviction takes the oldest connections first. A guest's age is not reset, or it could
         // avoid eviction by sending requests.
         if !connection.is_guest {
@@ -405,13 +394,6 @@ impl<H: Clone, W> Admission<H, W> {
     #[must_use]
     pub const fn used(&self) -> usize {
         self.usage.all()
-    }
-
-    /// The flow-control window for a request body, which is what it can buffer while it waits. A
-    /// small budget trades the speed of one upload over a long link for hundreds that can wait.
-    #[must_use]
-    pub fn stream_window(&self) -> usize {
-        (self.total / 1024).clamp(64 << 10, 256 << 10)
     }
 
     /// Whether connections must stop reading until the evicted ones have released their memory.
@@ -511,7 +493,6 @@ impl<H: Clone, W> Admission<H, W> {
             stalled_since: None,
             transfer: None,
             is_lasting: false,
-            is_keepalive: false,
             is_finished: false,
             evicted_at: None,
             refused_at: None,

@@ -3,7 +3,6 @@
 
 mod request;
 mod response;
-mod stream_limit;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -14,20 +13,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::{Ping, PingPong};
-use http::Request;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{BoxError, HEAD_TIMEOUT, HEADER_LIST_BYTES, Handler, Session};
 use super::handle::Connection;
-use super::incoming::Incoming;
 use super::quirks::pacing::{EARLY_RESETS_MAX, PacedStream};
 use super::quirks::windows;
 use super::wake_filter::filtered;
 use crate::admission::{Action, Limit};
 use crate::config::Http2Options;
-use stream_limit::Announcer;
 
 /// How long a connection without requests stays open after GOAWAY, if its client does not complete
 /// the graceful shutdown.
@@ -37,9 +33,9 @@ const GOAWAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// arrives after its early refusal.
 const ERROR_RESETS_MAX: usize = 32_768;
 
-/// The size of the connection's receive window, as a multiple of a stream's. Unread bodies of
-/// requests that wait for memory must not use it up, or they would block those that have theirs.
-const CONNECTION_WINDOW_STREAMS: u32 = 8000;
+/// The overhead of small DATA frames at which h2 closes a connection. Its default follows the
+/// connection's window, which one turn of tiny frames would exceed. Requests take them out at once.
+const SMALL_FRAMES_BYTES_MAX: usize = 256 << 20;
 
 /// The stray input that a rejected request counts as. h2 keeps the memory for its largest burst.
 const REJECTED_BYTES: usize = 32;
@@ -48,10 +44,10 @@ struct Server<S, H> {
     h2: h2::server::Connection<PacedStream<S>, Bytes>,
     socket: PacedStream<S>,
     session: Arc<Session<H>>,
-    /// The window with which a stream begins.
+    /// The window with which a stream begins, unless the connection is held back.
     window: u32,
-    /// `None` if the limit on streams does not change.
-    announcer: Option<Announcer>,
+    /// The size of the connection's window in h2.
+    target_bytes: usize,
     /// The requests that h2 has passed on.
     accepted: Arc<AtomicUsize>,
     /// The requests that h2 has answered itself.
@@ -72,18 +68,19 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let mut stop = session.service.stop.clone();
     let record = connection.record();
     record.set_multiplexed();
-    let window = u32::try_from(record.update(|core, id| core.assign_window(id)))?;
+    let first = record.allowance(false);
+    let window = windows::size(first.stream_bytes);
     let socket = PacedStream::new(stream, &connection);
-    // Java's `HttpClient` fails a call beyond the limit, where gRPC libraries queue it. So a
-    // general HTTP client gets a share only if it turns out to speak gRPC.
-    let announcer = (!options.is_limit_fixed && !session.offers_http_1)
-        .then(|| Announcer::new(record, &socket, options.streams_max));
+    if !options.is_limit_given {
+        socket.limit_streams(record.update(|core, _| core.stream_limit()));
+    }
     let mut handshake = h2::server::Builder::new()
         .max_concurrent_streams(options.streams_max)
         .max_pending_accept_reset_streams(EARLY_RESETS_MAX)
         .max_local_error_reset_streams(Some(ERROR_RESETS_MAX))
         .initial_window_size(windows::wide(window))
-        .initial_connection_window_size(CONNECTION_WINDOW_STREAMS * window)
+        .initial_connection_window_size(windows::size(first.connection_bytes))
+        .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
         .max_header_list_size(HEADER_LIST_BYTES)
         .handshake(socket.share());
     let handshake = poll_fn(|context| socket.turn(context, |it| Pin::new(&mut handshake).poll(it)));
@@ -98,7 +95,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         socket,
         session: Arc::new(session),
         window,
-        announcer,
+        target_bytes: first.connection_bytes,
         accepted: Arc::clone(&accepted),
         rejected: 0,
         burst: 0,
@@ -119,9 +116,6 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
             () = filtered(unused) => record.drain(),
         }
         server.h2.graceful_shutdown();
-        if let Some(announcer) = server.announcer.take() {
-            announcer.retire(record);
-        }
         tokio::select! {
             served = server.serve() => served,
             () = idle(&connection, &accepted, GOAWAY_TIMEOUT, || true) => Ok(()),
@@ -148,11 +142,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Server<S, H> {
                 ready!(pin!(yield_now()).poll(context));
             }
             has_yielded = false;
+            self.apply_allowance();
             let polled = socket.turn(context, |context| self.poll_accept(context));
             self.count_rejected();
-            if let Some(announcer) = &mut self.announcer {
-                announcer.poll(context, self.session.connection.record(), &socket);
-            }
             polled
         });
         let served = served.await?;
@@ -162,29 +154,32 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Server<S, H> {
         Ok(served?)
     }
 
+    fn apply_allowance(&mut self) {
+        // h2 counts unread bodies against the connection's window. Those of requests that wait for
+        // memory must not use it up, or they would block the requests that have theirs.
+        let bytes = self.socket.begin_turn() + self.session.connection.0.unread_bytes.load(Relaxed);
+        if std::mem::replace(&mut self.target_bytes, bytes) != bytes {
+            self.h2.set_target_window_size(windows::size(bytes));
+        }
+    }
+
     fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
-        while let Some((request, response)) = ready!(self.h2.poll_accept(context)?) {
+        while let Some((request, mut response)) = ready!(self.h2.poll_accept(context)?) {
+            self.accepted.fetch_add(1, Relaxed);
+            // A call whose client has given up on it in the backlog would only delay the others.
+            if self.session.connection.record().has_backlog()
+                && response.poll_reset(context).is_ready()
+            {
+                continue;
+            }
             let (request, receiver) =
                 request::receive(&self.session.connection, request, self.window);
-            if self.accepted.fetch_add(1, Relaxed) == 0 {
-                self.on_first_request(&request);
-            }
             let session = Arc::clone(&self.session);
             // Boxed, because tokio would copy the future ten times.
             let serve = Box::pin(response::serve(session, request, receiver, response));
             tokio::spawn(serve);
         }
         Poll::Ready(Ok(()))
-    }
-
-    fn on_first_request(&mut self, request: &Request<Incoming>) {
-        let (options, record) = (self.session.service.http2, self.session.connection.record());
-        if self.session.offers_http_1 && request.body().is_grpc && !options.is_limit_fixed {
-            self.announcer = Some(Announcer::new(record, &self.socket, options.streams_max));
-        }
-        if let Some(announcer) = &mut self.announcer {
-            announcer.identify(request.headers());
-        }
     }
 
     /// Reports the requests that h2 has refused, or reset as malformed.

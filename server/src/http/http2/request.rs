@@ -3,6 +3,7 @@
 //! window opens only for what the handler has read.
 
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
@@ -23,9 +24,6 @@ use crate::http::wake_filter::WakeFilter;
 /// A request's fixed charge covers this much unread input.
 const COVERED_BYTES: usize = 8 << 10;
 
-/// The padding of a frame counts against the window, but h2 does not show it.
-const PADDING_BYTES_MAX: usize = 256;
-
 /// Receives the rest of a body. The request's task polls it.
 pub(super) struct Receiver {
     stream: RecvStream,
@@ -33,13 +31,16 @@ pub(super) struct Receiver {
     arrived: Arc<Mutex<Arrived>>,
     connection: Connection,
     charge: Charge,
+    /// Its part of the connection's unread bytes.
+    reported_bytes: usize,
 }
 
 #[derive(Default)]
 struct Arrived {
     data: Bytes,
-    /// The most of the window that the client has used.
-    used_bytes: usize,
+    has_begun: bool,
+    /// The input that h2 still counts against the windows.
+    unreleased_bytes: usize,
     end: Option<Result<(), h2::Error>>,
     reader: Option<Waker>,
 }
@@ -53,7 +54,7 @@ struct Parts {
     connection: Connection,
     record: Record,
     /// The window with which the stream has begun, until it is widened.
-    narrow_window: Option<u32>,
+    first_window: Option<u32>,
 }
 
 /// Opens the record of a request. It has no receiver if it is small and has arrived whole.
@@ -69,6 +70,8 @@ pub(super) fn receive(
         && matches!(arrived.end, Some(Ok(())))
         && arrived.data.len() <= COVERED_BYTES
     {
+        // Otherwise it would use up the connection's window until the request ends.
+        let _ = (request.body_mut().flow_control()).release_capacity(arrived.data.len());
         let length = Some(arrived.data.len() as u64);
         let whole = |_, _: &_| Source::Whole(arrived.data);
         return (Incoming::receive(connection, request, length, whole), None);
@@ -85,6 +88,7 @@ pub(super) fn receive(
             arrived: Arc::clone(&arrived),
             connection: connection.clone(),
             charge: record.charge(0),
+            reported_bytes: 0,
         }));
         Source::of(Parts {
             arrived,
@@ -92,7 +96,7 @@ pub(super) fn receive(
             remaining,
             connection: connection.clone(),
             record: record.clone(),
-            narrow_window: Some(window),
+            first_window: Some(window),
         })
     });
     (request, receiver)
@@ -124,15 +128,28 @@ impl Receiver {
             // The handler has dropped the body.
             arrived.data = Bytes::new();
         }
-        let unread = arrived.data.len();
+        let (unread, unreleased) = (arrived.data.len(), arrived.unreleased_bytes);
         drop(arrived);
         (self.charge).resize_input(unread.saturating_sub(COVERED_BYTES));
+        self.report_unread(unreleased);
         polled
+    }
+
+    fn report_unread(&mut self, bytes: usize) {
+        let total = &self.connection.0.unread_bytes;
+        let before = std::mem::replace(&mut self.reported_bytes, bytes);
+        if bytes > before {
+            total.fetch_add(bytes - before, Relaxed);
+            self.connection.record().wake();
+        } else if bytes < before {
+            total.fetch_sub(before - bytes, Relaxed);
+        }
     }
 }
 
 impl Drop for Receiver {
     fn drop(&mut self) {
+        self.report_unread(0);
         let mut arrived = lock(&self.arrived);
         arrived.end.get_or_insert(Err(h2::Reason::CANCEL.into()));
         arrived.reader.take().into_iter().for_each(Waker::wake);
@@ -150,7 +167,8 @@ impl Arrived {
         let end = loop {
             let data = ready!(stream.poll_data(context));
             let length = data.iter().flatten().map(Bytes::len).sum::<usize>();
-            self.used_bytes = self.used_bytes.saturating_add(length + PADDING_BYTES_MAX);
+            self.has_begun = true;
+            self.unreleased_bytes += length;
             match data {
                 Some(Ok(data)) if self.data.is_empty() => self.data = data,
                 Some(Ok(data)) => {
@@ -187,14 +205,17 @@ impl Body for Parts {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> PollFrame<BodyError> {
         let mut arrived = lock(&self.arrived);
         let data = std::mem::take(&mut arrived.data);
+        arrived.unreleased_bytes -= data.len();
         match &arrived.end {
             _ if !data.is_empty() => drop(arrived),
             Some(end) => return Poll::Ready(end.is_err().then_some(Err(BodyError::Broken))),
             None => {
                 arrived.reader = Some(context.waker().clone());
-                let needed = (arrived.used_bytes.saturating_mul(2)).max(self.record.upload_bytes());
+                // A handler that reads on has the memory for that. Even a small body needs the wide
+                // window, because the first one may narrow during this wait.
+                let has_memory = arrived.has_begun || self.record.upload_bytes() > 0;
                 drop(arrived);
-                if let Some(window) = self.narrow_window.take_if(|it| needed > *it as usize) {
+                if let Some(window) = self.first_window.take_if(|_| has_memory) {
                     (self.connection.0.windows).widen(self.flow_control.stream_id().into(), window);
                     self.connection.record().wake();
                 }

@@ -22,17 +22,17 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 use crate::parse_work;
 
-const PREFACE_BYTES: usize = 24;
-const FRAME_HEAD_BYTES: usize = 9;
+pub(super) const PREFACE_BYTES: usize = 24;
+pub(super) const FRAME_HEAD_BYTES: usize = 9;
 /// h2 refuses a larger frame.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// The frames of a longer header block are not held back. The server refuses such a request.
 const BLOCK_BYTES_MAX: usize = 65 << 10;
 
-const HEADERS: u8 = 1;
+pub(super) const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
-const CONTINUATION: u8 = 9;
-const END_HEADERS: u8 = 0x04;
+pub(super) const CONTINUATION: u8 = 9;
+pub(super) const END_HEADERS: u8 = 0x04;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
@@ -96,8 +96,8 @@ pub(super) struct Rewriter {
     pub(super) counts: Counts,
     /// Whether the settings of h2, which it sends only once, have been acknowledged.
     has_first_ack: bool,
-    /// Whether later settings have not been acknowledged yet.
-    pub(super) awaits_ack: bool,
+    /// The changes of the window that have not been acknowledged yet. h2 knows nothing of them.
+    pub(super) awaited_acks: u64,
     /// Whether a header block has passed that was too long to be held back.
     has_passed_long_block: bool,
     /// Input that is held back because it is incomplete: the start of a frame head or of a header
@@ -173,8 +173,9 @@ impl Rewriter {
             if self.examined == 0
                 && *head == SETTINGS_ACK
                 && mem::replace(&mut self.has_first_ack, true)
-                && mem::take(&mut self.awaits_ack)
+                && self.awaited_acks > 0
             {
+                self.awaited_acks -= 1;
                 input.split_off(..FRAME_HEAD_BYTES)?;
                 return Some(IGNORED.to_vec().into());
             }
@@ -311,7 +312,7 @@ impl Text<'_> {
     }
 }
 
-const fn payload_length(&[a, b, c, ..]: &[u8; FRAME_HEAD_BYTES]) -> usize {
+pub(super) const fn payload_length(&[a, b, c, ..]: &[u8; FRAME_HEAD_BYTES]) -> usize {
     u32::from_be_bytes([0, a, b, c]) as usize
 }
 

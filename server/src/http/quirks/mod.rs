@@ -1,6 +1,7 @@
 //! Stream adapters that correct the behavior of hyper and h2 from outside.
 
 pub(super) mod authority;
+mod backlog;
 pub mod lenient;
 pub(super) mod pacing;
 pub(super) mod windows;

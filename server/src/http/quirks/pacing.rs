@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::authority::LenientAuthority;
+use super::backlog::Backlog;
 use super::windows;
 use crate::admission::{Action, Charge, Limit, lock};
 use crate::http::handle::Connection;
@@ -68,7 +69,7 @@ const COPIED_BYTES_MAX: usize = 16 << 10;
 pub(crate) struct PacedStream<S>(Arc<Mutex<State<S>>>);
 
 struct State<S> {
-    stream: LenientAuthority<MeteredStream<S>>,
+    stream: LenientAuthority<Backlog<MeteredStream<S>>>,
     connection: Connection,
     read: usize,
     /// Why the last read of this turn returned nothing, if so.
@@ -81,8 +82,10 @@ struct State<S> {
     /// For what a large batch keeps beyond `BATCH_BYTES_MAX` while the socket is full.
     batch_charge: Charge,
     has_written: bool,
-    /// The limit on streams for the first output, unless it is that of h2.
-    first_streams: Option<u32>,
+    streams_max: u32,
+    /// The window of streams in the last turn.
+    window_bytes: Option<usize>,
+    backlog_charge: Charge,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -106,7 +109,7 @@ impl Connection {
 impl<S> PacedStream<S> {
     pub(crate) fn new(stream: S, connection: &Connection) -> Self {
         Self(Arc::new(Mutex::new(State {
-            stream: LenientAuthority::new(MeteredStream::new(stream, connection)),
+            stream: LenientAuthority::new(Backlog::new(MeteredStream::new(stream, connection))),
             connection: connection.clone(),
             read: 0,
             stop: None,
@@ -115,7 +118,9 @@ impl<S> PacedStream<S> {
             batch: Vec::new(),
             batch_charge: connection.record().charge(0),
             has_written: false,
-            first_streams: None,
+            streams_max: u32::MAX,
+            window_bytes: None,
+            backlog_charge: connection.record().charge(0),
         })))
     }
 
@@ -124,20 +129,28 @@ impl<S> PacedStream<S> {
         Self(Arc::clone(&self.0))
     }
 
-    /// Announces a limit on streams in the next turn.
+    /// Lowers the limit on streams in the first output. A stream beyond it is still accepted.
     pub(crate) fn limit_streams(&self, streams: usize) {
-        let (mut state, streams) = (lock(&self.0), streams.try_into().unwrap_or(u32::MAX));
-        if state.has_written {
-            state.connection.0.windows.limit_streams(streams);
-            state.stream.rewriter.awaits_ack = true;
-        } else {
-            state.first_streams = Some(streams);
-        }
+        lock(&self.0).streams_max = streams.try_into().unwrap_or(u32::MAX);
     }
 
-    /// Whether the client has acknowledged the last change of that limit.
-    pub(crate) fn is_limit_acknowledged(&self) -> bool {
-        !lock(&self.0).stream.rewriter.awaits_ack
+    /// Applies core's allowance. Returns the connection window that h2 needs for it.
+    pub(crate) fn begin_turn(&self) -> usize {
+        let state = &mut *lock(&self.0);
+        let calls = &mut state.stream.stream.calls;
+        let allowance = state.connection.record().allowance(!calls.is_empty());
+        calls.begin_turn(allowance.calls);
+        let bytes = allowance.stream_bytes;
+        if state
+            .window_bytes
+            .replace(bytes)
+            .is_some_and(|it| it != bytes)
+        {
+            state.connection.0.windows.announce(windows::size(bytes));
+            state.stream.rewriter.awaited_acks += 1;
+        }
+        // To h2, the backlog's data is still open window, and it adds only half a window or more.
+        allowance.connection_bytes + calls.data_bytes * 3 / 2
     }
 
     /// The requests that h2 is known to have decoded.
@@ -156,6 +169,7 @@ impl<S: AsyncWrite + Unpin> PacedStream<S> {
         let polled = poll(context);
         let mut state = lock(&self.0);
         let flushed = state.poll_flush(context);
+        state.charge_backlog(context)?;
         let kept_bytes = state.batch.capacity().saturating_sub(BATCH_BYTES_MAX);
         state.batch_charge.resize(kept_bytes);
         let unanswered = &state.connection.0.unanswered_frames;
@@ -173,10 +187,31 @@ impl<S: AsyncWrite + Unpin> PacedStream<S> {
     }
 }
 
+impl<S> State<S> {
+    const fn socket(&mut self) -> &mut MeteredStream<S> {
+        &mut self.stream.stream.stream
+    }
+
+    fn charge_backlog(&mut self, context: &Context<'_>) -> io::Result<()> {
+        let (calls, record) = (&self.stream.stream.calls, self.connection.record());
+        // A client that obeys the limit on streams and their windows stays far below this.
+        if calls.memory_bytes() > record.budget().total() / 2 {
+            record.report(Limit::Memory, Action::Closed);
+            return Err(io::Error::other("too many calls wait"));
+        }
+        self.backlog_charge.resize_input(calls.memory_bytes());
+        if calls.has_changed {
+            context.waker().wake_by_ref();
+        }
+        Ok(())
+    }
+}
+
 impl<S: AsyncWrite + Unpin> State<S> {
     fn poll_write_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.batch.is_empty() {
-            match ready!(Pin::new(&mut self.stream.stream).poll_write(context, &self.batch))? {
+            let socket = &mut self.stream.stream.stream;
+            match ready!(Pin::new(socket).poll_write(context, &self.batch))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => drop(self.batch.drain(..written)),
             }
@@ -187,7 +222,7 @@ impl<S: AsyncWrite + Unpin> State<S> {
 
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_write_batch(context))?;
-        Pin::new(&mut self.stream.stream).poll_flush(context)
+        Pin::new(self.socket()).poll_flush(context)
     }
 }
 
@@ -220,12 +255,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
         let (after, buffered) = (rewriter.counts, rewriter.buffered_bytes());
         state.read += length.max((after.requests - before.requests) * REQUEST_BYTES_MIN);
         state.stop = polled.is_pending().then_some(Stop::NoInput);
-        state.stream.stream.on_buffered(buffered);
+        state.socket().on_buffered(buffered);
         let trailers = (after.trailers - before.trailers) * TRAILERS_FRAMES;
         let frames = after.frames - before.frames;
-        unanswered.fetch_add(frames + trailers, SeqCst);
+        state
+            .connection
+            .0
+            .unanswered_frames
+            .fetch_add(frames + trailers, SeqCst);
         if trailers > 0 && after.fields - before.fields > frames * USUAL_FIELDS_MAX {
-            state.stream.stream.pause_input(TRAILERS_PAUSE);
+            state.socket().pause_input(TRAILERS_PAUSE);
         }
         if after.settings > before.settings {
             if state.settings.1.elapsed() >= SETTINGS_PERIOD {
@@ -268,7 +307,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
             ready!(state.poll_write_batch(context))?;
         }
         if is_large {
-            return Pin::new(&mut state.stream.stream).poll_write_vectored(context, slices);
+            return Pin::new(state.socket()).poll_write_vectored(context, slices);
         }
         // `batch_max` is a power of two too, so the capacity never exceeds it.
         let batch = &mut state.batch;
@@ -282,7 +321,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
             batch.extend_from_slice(slice);
         }
         if !std::mem::replace(&mut state.has_written, true) {
-            let streams = state.first_streams;
+            let streams = state.streams_max;
             windows::withhold(&mut state.batch, streams);
         }
         Poll::Ready(Ok(length))
@@ -302,7 +341,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = lock(&self.0);
         ready!(state.poll_flush(context))?;
-        Pin::new(&mut state.stream.stream).poll_shutdown(context)
+        Pin::new(state.socket()).poll_shutdown(context)
     }
 }
 

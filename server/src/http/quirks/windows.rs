@@ -1,5 +1,5 @@
-//! Announces lower limits to an HTTP/2 client than h2 enforces, and changes them where h2 cannot:
-//! the flow-control window of one stream, and the number of streams.
+//! Announces lower limits to an HTTP/2 client than h2 enforces, and gives streams flow-control
+//! windows of different sizes, which h2 cannot.
 //!
 //! A request that waits for memory buffers what its window admits, so windows must start small. But
 //! a small window costs an upload one round trip each time that it fills. So h2 is given a wide
@@ -8,12 +8,13 @@
 
 use std::sync::Mutex;
 
+use quorate_core::session::Allowance;
+
+use super::authority::FRAME_HEAD_BYTES;
 use crate::admission::lock;
 
-/// The wide window as a multiple of the announced one.
-const FACTOR: u32 = 16;
+const FACTOR: u32 = Allowance::WIDE_FACTOR;
 
-const FRAME_HEAD_BYTES: usize = 9;
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 
@@ -32,13 +33,19 @@ pub(in crate::http) const fn wide(announced: u32) -> u32 {
     announced * FACTOR
 }
 
-/// Narrows the window in `frame`, which is the first output of h2, and sets its limit on streams.
-pub(super) fn withhold(frame: &mut [u8], streams: Option<u32>) {
+/// HTTP/2 allows a window 31 bits.
+pub(in crate::http) fn size(bytes: usize) -> u32 {
+    i32::try_from(bytes).unwrap_or(i32::MAX).unsigned_abs()
+}
+
+/// Narrows the window in `frame`, which is the first output of h2, and caps its limit on streams.
+pub(super) fn withhold(frame: &mut [u8], streams_max: u32) {
     let settings = frame.get_mut(FRAME_HEAD_BYTES..).unwrap_or_default();
     for [id @ .., a, b, c, d] in settings.as_chunks_mut::<6>().0 {
         if *id == INITIAL_WINDOW_SIZE {
             [*a, *b, *c, *d] = (u32::from_be_bytes([*a, *b, *c, *d]) / FACTOR).to_be_bytes();
-        } else if let (MAX_CONCURRENT_STREAMS, Some(streams)) = (*id, streams) {
+        } else if *id == MAX_CONCURRENT_STREAMS {
+            let streams = u32::from_be_bytes([*a, *b, *c, *d]).min(streams_max);
             [*a, *b, *c, *d] = streams.to_be_bytes();
         }
     }
@@ -52,12 +59,12 @@ impl Windows {
         lock(&self.0).extend([&WINDOW_UPDATE[..], &stream, &rest].concat());
     }
 
-    /// h2 must not see the acknowledgement of this frame.
-    pub(super) fn limit_streams(&self, streams: u32) {
+    /// Changes the window of all streams. h2 must not see the acknowledgement of this frame.
+    pub(super) fn announce(&self, window: u32) {
         let frame = [
             &ONE_SETTING[..],
-            &MAX_CONCURRENT_STREAMS,
-            &streams.to_be_bytes(),
+            &INITIAL_WINDOW_SIZE,
+            &window.to_be_bytes(),
         ];
         lock(&self.0).extend(frame.concat());
     }

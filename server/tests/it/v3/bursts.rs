@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::raw_http2::Connection;
 use super::*;
 use crate::support::cluster::Cluster;
-use crate::support::http2::HEADERS;
+use crate::support::http2::{CANCEL, DATA, END_STREAM, RST_STREAM, WINDOW_UPDATE, frame};
 
 const SMALLEST_BUDGET: &str = "--client-memory-bytes=16MiB";
 
@@ -21,7 +21,7 @@ async fn fill(client: &GrpcClient, count: usize) {
 }
 
 #[tokio::test]
-async fn a_burst_beyond_the_budget_succeeds_beside_more_watches_than_the_share() {
+async fn a_burst_beyond_the_budget_succeeds_beside_watches() {
     let (_server, client) = start_with_client(&[SMALLEST_BUDGET]).await;
     put(&client, "key", "").await;
     let open = |_| Watches::open(&client, watch_request("watched", "", 0));
@@ -47,20 +47,32 @@ async fn uploads_on_many_connections_wait_for_each_other() {
 }
 
 #[tokio::test]
-async fn a_stream_beyond_the_announced_limit_is_served() {
+async fn calls_beyond_the_limit_and_the_budget_are_served_unless_canceled_while_they_wait() {
     let member = Cluster::start(1, &[SMALLEST_BUDGET]).await;
     let mut connection = Connection::open(member.addresses()[0]).await;
-    // These calls stay open, because they lack their bodies.
-    for stream in (3..201).step_by(2) {
-        connection
-            .send(&raw_http2::begin_call(stream, "KV/Put"))
-            .await;
-    }
     connection
-        .call(201, "KV/Put", &put_request("key", "value"))
+        .send(&frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 20).to_be_bytes()))
         .await;
-    connection.wait_for(HEADERS, 201).await;
-    assert!(get(&connect(member.addresses()[0]), "key").await.is_some());
+    // The limit is 832. All heads come before the first body, and would take 20 MiB once decoded.
+    let streams = || (3..8_003).step_by(2);
+    let heads = streams().flat_map(|it| raw_http2::begin_call(it, "KV/Put"));
+    connection.send(&Vec::from_iter(heads)).await;
+    connection.ping().await;
+    let cancellations = streams()
+        .skip(3_000)
+        .flat_map(|it| frame(RST_STREAM, 0, it, &CANCEL));
+    connection.send(&Vec::from_iter(cancellations)).await;
+    let body = |it| raw_http2::message(it, END_STREAM, &put_request("key", "value"));
+    connection
+        .send(&Vec::from_iter(streams().take(3_000).flat_map(body)))
+        .await;
+    connection
+        .call(8_003, "KV/Put", &put_request("key", ""))
+        .await;
+    connection.wait_for(DATA, 8_003).await;
+    let client = connect(member.addresses()[0]);
+    let applied = async { while get(&client, "key").await.expect("the key").version < 3_001 {} };
+    timeout(TIMEOUT, applied).await.expect("every put");
 }
 
 #[tokio::test]
@@ -100,12 +112,12 @@ async fn costly_transactions_wait_for_each_other() {
 }
 
 #[tokio::test]
-async fn without_a_leader_a_burst_does_not_take_a_timeout_for_each_share() {
+async fn without_a_leader_a_burst_does_not_take_a_timeout_for_each_part() {
     let mut cluster = Cluster::start(2, &[SMALLEST_BUDGET]).await;
     let client = connect(cluster.addresses()[0]);
     put(&client, "key", "").await;
     cluster.kill(1);
-    // These are 60 shares.
+    // About 350 of these start at once.
     let puts = join_all((0..3_000).map(|_| client.put(put_request("key", ""))));
     let results = timeout(Duration::from_secs(50), puts).await;
     for result in results.expect("the burst ends") {

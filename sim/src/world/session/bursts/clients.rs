@@ -1,9 +1,9 @@
-//! The clients of a drill: their calls, their links, and how they obey the limit on streams.
+//! The clients of a drill: their calls, their links, and the order in which they send.
 
 use std::collections::VecDeque;
 
 use quorate_core::Duration;
-use quorate_core::session::{AccountId, StreamLimit};
+use quorate_core::session::{AccountId, Allowance};
 
 use crate::rng::Draw;
 
@@ -28,11 +28,8 @@ pub(super) struct Client {
     pub link_bytes: usize,
     /// Whether it sends one whole body after the other, instead of a frame of each in turn.
     pub is_sequential: bool,
-    /// Whether it starts queued calls only when a stream has ended, as gRPC's C core does.
-    pub ignores_raises: bool,
-    pub may_start: bool,
-    /// The first window of its streams, once it has connected.
-    pub window_bytes: usize,
+    /// Some clients send the heads of all calls before the first body.
+    pub starts_per_tick: usize,
     pub connection: Option<Connection>,
     /// By direction, the streams that have something to move, in the order of their turns.
     pub turns: [VecDeque<AccountId>; 2],
@@ -41,8 +38,12 @@ pub(super) struct Client {
 #[derive(Debug)]
 pub(super) struct Connection {
     pub account: AccountId,
-    /// `None` if the member announces a fixed, high limit.
-    pub limit: Option<StreamLimit>,
+    /// Its client knows of these windows.
+    pub allowance: Allowance,
+    /// The calls that the member has not started, each with the part of its body that has arrived.
+    pub backlog: VecDeque<(Call, usize)>,
+    /// The bytes of the bodies that have entered the backlog in this tick.
+    pub early_bytes: usize,
     pub open: usize,
 }
 
@@ -50,7 +51,8 @@ pub(super) struct Connection {
 /// time.
 pub(super) struct Scenario {
     pub budget_bytes: usize,
-    pub is_limit_fixed: bool,
+    /// Whether the member is too small or too slow to serve the bystander promptly.
+    pub is_overloaded: bool,
     /// How late the member runs each tick.
     pub lag: Duration,
     pub clients: Vec<Client>,
@@ -62,9 +64,7 @@ impl Client {
             queued: calls.into(),
             link_bytes,
             is_sequential: draw.percent(30),
-            ignores_raises: draw.percent(30),
-            may_start: true,
-            window_bytes: 0,
+            starts_per_tick: *draw.pick(&[500, usize::MAX]),
             connection: None,
             turns: Default::default(),
         }
@@ -75,11 +75,11 @@ impl Scenario {
     pub(super) fn random(draw: &mut Draw) -> Self {
         let mut clients = vec![Client::new(Vec::new(), FAST, draw)];
         if draw.one_in(5) {
-            // Without a share, the responses fill the smallest budget.
+            // The responses would fill the smallest budget.
             clients.push(Client::new(vec![Call::Get(60_000); 300], SLOW, draw));
             return Self {
                 budget_bytes: 16 << 20,
-                is_limit_fixed: true,
+                is_overloaded: true,
                 lag: Duration::ZERO,
                 clients,
             };
@@ -93,7 +93,7 @@ impl Scenario {
             ));
             return Self {
                 budget_bytes: 2 << 30,
-                is_limit_fixed: false,
+                is_overloaded: false,
                 lag: Duration::ZERO,
                 clients,
             };
@@ -103,18 +103,31 @@ impl Scenario {
             clients.push(Client::new(vec![Call::Put(200_000); 20], 64 << 10, draw));
             return Self {
                 budget_bytes: 2 << 30,
-                is_limit_fixed: true,
+                is_overloaded: true,
                 lag: Duration::from_secs(8),
                 clients,
             };
         }
         if draw.one_in(10) {
-            // With full windows, even the smallest shares of so many would exceed the budget.
-            let upload = |_| Client::new(vec![Call::Put(200_000); 40], FAST, draw);
+            // The bodies of so many, or their heads alone, would exceed the budget.
+            let (bytes, count) = *draw.pick(&[(200_000, 40), (2_000, 600)]);
+            let calls = vec![Call::Put(bytes); count];
+            let upload = |_| Client::new(calls.clone(), FAST, draw);
             clients.extend((0..40).map(upload));
             return Self {
                 budget_bytes: 128 << 20,
-                is_limit_fixed: false,
+                is_overloaded: false,
+                lag: Duration::ZERO,
+                clients,
+            };
+        }
+        if draw.one_in(8) {
+            // More calls than the limit on streams.
+            let call = *draw.pick(&[Call::Put(100), Call::Put(40_000), Call::Get(60_000)]);
+            clients.push(Client::new(vec![call; 4_000], 10 * FAST, draw));
+            return Self {
+                budget_bytes: 64 << 20,
+                is_overloaded: false,
                 lag: Duration::ZERO,
                 clients,
             };
@@ -138,7 +151,7 @@ impl Scenario {
         Self {
             // The defaults for 256 MiB, 512 MiB and 8 GiB of memory.
             budget_bytes: *draw.pick(&[64, 128, 2_048]) << 20,
-            is_limit_fixed: false,
+            is_overloaded: false,
             lag: Duration::ZERO,
             clients,
         }

@@ -1,6 +1,6 @@
 //! A drill in which clients send bursts of calls over slow links, while commits pause (B15).
 //!
-//! It drives core's budget, stream limits and write window with production's settings, as the
+//! It drives core's budget, flow control and write window with production's settings, as the
 //! server's HTTP/2 layer does. No call may be refused, evicted or timed out, all must end, and a
 //! bystander must not wait behind them.
 //!
@@ -12,7 +12,7 @@ mod streams;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_core::session::{AccountId, Admission, Direction, FairQueue, StreamLimit, WriteWeight};
+use quorate_core::session::{AccountId, Admission, Direction, FairQueue, WriteWeight};
 use quorate_core::{Duration, Instant};
 
 use crate::check::{Verdict, ensure};
@@ -25,9 +25,11 @@ const TICKS_MAX: u64 = 3_000;
 const PAUSE_TICKS: u64 = 40;
 const BYSTANDER: usize = 0;
 
-/// The next two have the server's values.
+/// The memory of a call in the server's backlog, without its body.
+const BACKLOG_HEAD_BYTES: usize = 200;
+
+/// The server's value.
 const GRACE: Duration = Duration::from_millis(250);
-const STREAMS_MAX: usize = 65_536;
 
 struct Drill {
     now: Instant,
@@ -35,7 +37,7 @@ struct Drill {
     admission: Admission<(), AccountId>,
     window: FairQueue<usize, AccountId>,
     members: usize,
-    is_limit_fixed: bool,
+    is_overloaded: bool,
     lag: Duration,
     clients: Vec<Client>,
     streams: BTreeMap<AccountId, Stream>,
@@ -53,7 +55,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
         // No client is root.
         window: FairQueue::new(shared, spare, usize::MAX),
         members: *draw.pick(&[1, 3, 5]),
-        is_limit_fixed: scenario.is_limit_fixed,
+        is_overloaded: scenario.is_overloaded,
         lag: scenario.lag,
         clients: scenario.clients,
         streams: BTreeMap::new(),
@@ -77,7 +79,9 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
 impl Drill {
     fn has_burst(&self) -> bool {
         let is_in_burst = |it: &Stream| it.client != BYSTANDER && it.call != Call::Lasting;
+        let mut connections = self.clients.iter().flat_map(|it| &it.connection);
         self.clients.iter().any(|it| !it.queued.is_empty())
+            || connections.any(|it| !it.backlog.is_empty())
             || self.streams.values().any(is_in_burst)
     }
 
@@ -102,62 +106,61 @@ impl Drill {
         self.check_timeouts()
     }
 
-    /// A client learns of a new limit one tick after its announcement.
+    /// A client learns of new windows once in a tick.
     fn start_calls(&mut self, client: usize) -> Verdict {
         let connected = self.clients[client].connection.take();
         let mut connection = connected.unwrap_or_else(|| self.connect(client));
-        let limit = connection.limit.as_mut().map_or(STREAMS_MAX, |it| {
-            it.on_acknowledged();
-            it.announced()
-        });
-        while self.clients[client].may_start
-            && connection.open < limit
-            && let Some(call) = self.clients[client].queued.pop_front()
-        {
-            connection.open += 1;
-            self.open(client, connection.account, call)?;
+        let (account, has_backlog) = (connection.account, !connection.backlog.is_empty());
+        let allowance = self.admission.allowance(account, has_backlog);
+        if allowance.stream_bytes > connection.allowance.stream_bytes {
+            self.reopen_windows(client);
         }
-        let client = &mut self.clients[client];
-        client.may_start = !client.ignores_raises;
-        if let Some(limit) = connection
-            .limit
-            .as_mut()
-            .filter(|it| it.needs_poll(connection.open))
+        (connection.allowance, connection.early_bytes) = (allowance, 0);
+        let sender = &mut self.clients[client];
+        let room = self.admission.stream_limit() - connection.open;
+        let count = room.min(sender.starts_per_tick).min(sender.queued.len());
+        connection.open += count;
+        (connection.backlog).extend(sender.queued.drain(..count).map(|call| (call, 0)));
+        self.admission.force(account, count * BACKLOG_HEAD_BYTES);
+        // Each round stands for a turn of the connection.
+        while let waiting @ 1.. = connection.backlog.len()
+            && let calls @ 1.. = self.admission.allowance(account, true).calls
         {
-            limit.poll(self.now, &mut self.admission);
+            for (call, arrived) in connection.backlog.drain(..calls.min(waiting)) {
+                self.admission
+                    .release(account, BACKLOG_HEAD_BYTES + arrived);
+                self.open(client, account, call, arrived)?;
+            }
         }
-        match connection
-            .limit
-            .take_if(|it| client.ignores_raises && it.may_be_stuck())
-        {
-            // After GOAWAY its streams continue, and it connects again for the queued calls.
-            Some(limit) => limit.retire(&mut self.admission),
-            None => client.connection = Some(connection),
-        }
+        self.fill_backlog(&mut connection, self.clients[client].link_bytes);
+        self.clients[client].connection = Some(connection);
         Ok(())
+    }
+
+    /// The bodies of calls that have not started take up to half of a tick's input.
+    fn fill_backlog(&mut self, connection: &mut Connection, link_bytes: usize) {
+        let allowance = connection.allowance;
+        let most = link_bytes.min(allowance.connection_bytes) / 2;
+        for (call, arrived) in &mut connection.backlog {
+            if let Call::Put(bytes) = *call {
+                let wanted = bytes.min(allowance.stream_bytes).saturating_sub(*arrived);
+                let more = wanted.min(most - connection.early_bytes);
+                *arrived += more;
+                connection.early_bytes += more;
+            }
+        }
+        (self.admission).force(connection.account, connection.early_bytes);
     }
 
     fn connect(&mut self, client: usize) -> Connection {
         let admission = &mut self.admission;
         let account = admission.open_connection(self.now, &client.to_string().into(), ());
         admission.set_multiplexed(account);
-        self.clients[client].window_bytes = admission.assign_window(account);
-        self.clients[client].may_start = true;
-        let mut limit =
-            (!self.is_limit_fixed).then(|| StreamLimit::new(admission, account, STREAMS_MAX));
-        if let Some(limit) = &mut limit
-            && self.clients[client].ignores_raises
-        {
-            limit.raise_early();
-        }
-        if let Some(limit) = &mut limit
-            && client == 1
-        {
-            limit.never_lower();
-        }
         Connection {
             account,
-            limit,
+            allowance: admission.allowance(account, false),
+            backlog: VecDeque::new(),
+            early_bytes: 0,
             open: 0,
         }
     }

@@ -6,7 +6,7 @@ use quorate_core::session::{
 };
 use quorate_core::{Config, Duration, Instant};
 
-use super::clients::{Call, FAST};
+use super::clients::{Call, Connection, FAST};
 use super::{BYSTANDER, Drill};
 use crate::check::{Verdict, ensure};
 
@@ -61,18 +61,25 @@ impl Call {
 }
 
 impl Drill {
-    pub(super) fn open(&mut self, client: usize, connection: AccountId, call: Call) -> Verdict {
+    pub(super) fn open(
+        &mut self,
+        client: usize,
+        connection: AccountId,
+        call: Call,
+        arrived: usize,
+    ) -> Verdict {
         let id = self.admission.open_request(connection, ());
         let length = matches!(call, Call::Get(_)).then_some(0);
         let prepaid = self.admission.charge_head(self.now, id, HEAD_BYTES, length);
         self.admission.trust(id, None);
+        self.admission.force_input(self.now, id, arrived);
         let stream = Stream {
             client,
             call,
             stage: Stage::HandlerMemory,
             since: self.now,
-            moved: 0,
-            buffered: 0,
+            moved: arrived,
+            buffered: arrived,
             is_window_shut: false,
             place: None,
             claim: None,
@@ -80,10 +87,10 @@ impl Drill {
         self.streams.insert(id, stream);
         let mut kind = ChargeKind::Brief;
         match call {
-            Call::Put(_) => self.join_link(id, Direction::Input),
-            Call::Get(_) => {}
+            Call::Put(bytes) if arrived < bytes => self.join_link(id, Direction::Input),
+            Call::Put(_) | Call::Get(_) => {}
             Call::Lasting => {
-                // Every other client renews leases, and so must earn its share.
+                // Every other client renews leases.
                 kind = [ChargeKind::Lasting, ChargeKind::Keepalive][client % 2];
                 self.admission.set_lasting(id);
             }
@@ -98,16 +105,25 @@ impl Drill {
     /// Moves one tick's worth of frames over a client's link.
     pub(super) fn move_frames(&mut self, client: usize, direction: Direction) -> Verdict {
         let mut left = self.clients[client].link_bytes;
+        let allowance = self.connection(client).allowance;
+        if direction == Direction::Input {
+            left = left.min(allowance.connection_bytes) - self.connection(client).early_bytes;
+        }
         while left > 0
             && let Some(id) = self.clients[client].turns[direction as usize].pop_front()
         {
-            let window = self.clients[client].window_bytes;
             let stream = self.stream(id);
-            if stream.buffered >= window {
+            let room = match matches!(stream.stage, Stage::Body | Stage::Response) {
+                true => FRAME_BYTES,
+                false => allowance.stream_bytes.saturating_sub(stream.moved),
+            };
+            if room == 0 {
                 stream.is_window_shut = true;
                 continue;
             }
-            let bytes = FRAME_BYTES.min(stream.call.bytes() - stream.moved);
+            let bytes = FRAME_BYTES
+                .min(room)
+                .min(stream.call.bytes() - stream.moved);
             stream.moved += bytes;
             let (stage, is_complete) = (stream.stage, stream.moved == stream.call.bytes());
             left = left.saturating_sub(bytes);
@@ -131,6 +147,14 @@ impl Drill {
             }
         }
         Ok(())
+    }
+
+    pub(super) fn reopen_windows(&mut self, client: usize) {
+        for (&id, stream) in &mut self.streams {
+            if stream.client == client && std::mem::take(&mut stream.is_window_shut) {
+                self.clients[client].turns[Direction::Input as usize].push_back(id);
+            }
+        }
     }
 
     pub(super) fn commit(&mut self) {
@@ -176,8 +200,7 @@ impl Drill {
         for (&id, stream) in &mut self.streams {
             let waited = now.since(stream.since);
             let body_time = BODY_TIMEOUT + Duration::from_secs(stream.moved as u64 / RATE_MIN);
-            // With a fixed limit, one client may take the memory for large requests.
-            let may_go_on = if stream.client == BYSTANDER && !self.is_limit_fixed {
+            let may_go_on = if stream.client == BYSTANDER && !self.is_overloaded {
                 stream.stage == Stage::Commit
                     || waited.min(now.since(self.paused_at)) <= BYSTANDER_WAIT_MAX
             } else if let Some(place) = stream.place.filter(|_| waited >= WAIT_MAX) {
@@ -293,13 +316,12 @@ impl Drill {
             self.window.release(claim);
         }
         self.admission.close(self.now, id);
-        let client = &mut self.clients[stream.client];
-        client.may_start = true;
-        client
-            .connection
-            .as_mut()
-            .expect("GOAWAY leaves only lasting streams")
-            .open -= 1;
+        self.connection(stream.client).open -= 1;
+    }
+
+    fn connection(&mut self, client: usize) -> &mut Connection {
+        let connection = self.clients[client].connection.as_mut();
+        connection.expect("a client connects in its first tick")
     }
 
     fn join_link(&mut self, id: AccountId, direction: Direction) {

@@ -1,0 +1,140 @@
+//! Decides what an HTTP/2 connection may send, and holds back one whose calls fill the budget.
+//!
+//! The limit on streams and the windows follow from the budget alone. They invite more than it can
+//! hold, because a lower limit would hang clients with many watches or locks, and a narrower window
+//! would cost every large request a round trip.
+//!
+//! So a connection is *held back* once memory is no longer plentiful, and its brief calls hold its
+//! part of what is still free. Its further calls then wait in the driver's *backlog*, and a narrow
+//! window keeps their bodies in the client. Lasting streams do not count, and go on.
+//!
+//! Not reading from the connection would not do. Clients interleave the frames of their bodies, so
+//! no call could finish, and keepalives would stop too.
+
+use super::requests::REQUEST_BYTES;
+use super::{AccountId, Admission, BODY_COPIES, Connection};
+use crate::time::{Duration, Instant};
+
+/// A connection bursts with this many brief requests. At least as many of them always go on.
+pub(super) const BURST_REQUESTS: usize = 8;
+
+/// The calls that go on in a full budget, divided between the bursting connections.
+const UNHELD_CALLS: usize = 64;
+
+/// Calls that follow each other within this time belong to one burst.
+const BURST_GAP_MAX: Duration = Duration::from_secs(1);
+
+/// The window of a connection that is held back. It admits a small request, and the length of a
+/// large one.
+const NARROW_WINDOW_BYTES: usize = 256;
+
+/// What a connection may do in its next turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Allowance {
+    /// The calls that may start.
+    pub calls: usize,
+    /// What a stream may send before its handler reads. A change applies to open streams too.
+    pub stream_bytes: usize,
+    /// What may be on its way for all streams together. It bounds the input that arrives before the
+    /// client learns of a narrower window.
+    pub connection_bytes: usize,
+}
+
+impl Allowance {
+    /// The window of a stream whose handler reads, as a multiple of its first.
+    pub const WIDE_FACTOR: u32 = 16;
+}
+
+impl Connection {
+    /// Guests do not count, so that they cannot get the others held back.
+    pub(super) const fn is_bursting(&self) -> bool {
+        !self.is_guest && self.requests - self.lasting >= BURST_REQUESTS
+    }
+}
+
+impl<H: Clone, W> Admission<H, W> {
+    /// The limit on streams to announce. It is more than the watches and locks that fit the budget,
+    /// so that a client with too many gets a refusal, and does not queue them forever.
+    #[must_use]
+    pub const fn stream_limit(&self) -> usize {
+        self.level(13) / REQUEST_BYTES
+    }
+
+    /// The flow-control window for a request body, which is what it can buffer while it waits. A
+    /// small budget trades the speed of one upload over a long link for hundreds that can wait.
+    #[must_use]
+    pub fn stream_window(&self) -> usize {
+        (self.total / 2048).clamp(64 << 10, 256 << 10)
+    }
+
+    /// Call this before each turn of an HTTP/2 connection. One that `has_backlog` also needs a turn
+    /// whenever a call starts, ends or becomes lasting.
+    pub fn allowance(&mut self, id: AccountId, has_backlog: bool) -> Allowance {
+        let window = self.stream_window();
+        let fitting = self.room(self.connection(id)) / (REQUEST_BYTES + window);
+        let least = (UNHELD_CALLS / self.bursting.max(1)).max(BURST_REQUESTS);
+        let in_flight_bytes = (self.total / 128).max(Allowance::WIDE_FACTOR as usize * window);
+        let connection = self.connection_mut(id);
+        // It stays held back until nothing waits, because a wider window releases every body.
+        let is_waiting = has_backlog || connection.waiting > 0 && connection.is_bursting();
+        connection.is_held_back = is_waiting && (fitting == 0 || connection.is_held_back);
+        connection.has_allowance = true;
+        Allowance {
+            calls: fitting.max(least.saturating_sub(connection.requests - connection.lasting)),
+            stream_bytes: match connection.is_held_back {
+                true => NARROW_WINDOW_BYTES,
+                false => window,
+            },
+            connection_bytes: in_flight_bytes + connection.upload_bytes / BODY_COPIES,
+        }
+    }
+
+    /// Records that a request may stay open for as long as its client or an operator's rule wants.
+    pub fn set_lasting(&mut self, id: AccountId) {
+        let was_lasting = core::mem::replace(&mut self.accounts[id.0].is_lasting, true);
+        if !was_lasting && self.connection(id).account != id {
+            self.change_streams(id, |it| it.lasting += 1);
+        }
+    }
+
+    /// Records that a call has waited in vain for a leader. Returns whether further calls of its
+    /// connection have been held for as long.
+    pub fn on_no_leader(&mut self, now: Instant, id: AccountId) -> bool {
+        let connection = self.connection_mut(id);
+        if connection.is_held_back {
+            connection.failing_until = now + BURST_GAP_MAX;
+        }
+        connection.is_held_back
+    }
+
+    /// Whether a new call is one of those, so that it fails at once while there is no leader. Each
+    /// part of a burst would otherwise take a whole timeout.
+    pub fn has_waited_for_leader(&mut self, now: Instant, id: AccountId) -> bool {
+        let connection = self.connection_mut(id);
+        let has_waited = now < connection.failing_until;
+        if has_waited {
+            connection.failing_until = now + BURST_GAP_MAX;
+        }
+        has_waited
+    }
+
+    /// Changes an account's connection, and keeps the number of bursting ones in step with it.
+    pub(super) fn change_streams(&mut self, id: AccountId, change: impl FnOnce(&mut Connection)) {
+        let connection = &mut self.connections[self.accounts[id.0].connection];
+        self.bursting -= usize::from(connection.is_bursting());
+        change(connection);
+        self.bursting += usize::from(connection.is_bursting());
+    }
+
+    /// The bytes that a connection's calls may still take before it is held back.
+    fn room(&self, connection: &Connection) -> usize {
+        // A call that has only just started is not fully charged yet.
+        let used = self.used().max(self.accounts.len() * REQUEST_BYTES);
+        let own = connection.bytes.max(connection.requests * REQUEST_BYTES);
+        let brief_bytes = own - connection.lasting * REQUEST_BYTES;
+        let part = self.level(12).saturating_sub(used) / self.bursting.max(1);
+        let plentiful_bytes = self.level(6).saturating_sub(used);
+        plentiful_bytes.max(part.saturating_sub(brief_bytes))
+    }
+}
