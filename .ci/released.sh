@@ -257,6 +257,8 @@ gates_that_read() {
     server/tests/interop/etcd/conformance/* | server/tests/metrics.py) echo conformance ;;
     server/tests/interop/etcd/chains/*) echo certificate_chains ;;
     server/tests/interop/etcd/*) echo '.*migration|follow|permissions|.*_import|v3_differential' ;;
+    server/tests/interop/bursts/*) echo v3_clients ;;
+    server/tests/interop/opentelemetry/*) echo tracing ;;
     server/tests/interop/etcdctl/*) echo 'etcdctl.*|v3_clients' ;;
     server/tests/interop/kubernetes/*) echo 'kubernetes.*|client_trouble|v3_import' ;;
     server/tests/interop/prometheus/* | server/dist/*) echo monitoring ;;
