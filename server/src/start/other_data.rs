@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf, absolute};
 
 use quorate_core::start::{OtherData, OtherKind};
-use quorate_runtime::{log_owners, member_in};
+use quorate_runtime::{ExtendedOptions, Inspection, Options, log_owners, member_in};
 use quorate_storage::layout::REPLACED;
 use quorate_util::files;
 use tracing::debug;
@@ -115,7 +115,7 @@ fn replaced_neighbor(settings: &Settings, own: &Path) -> Option<PathBuf> {
     let places = entries
         .take(NEIGHBORS_MAX)
         .flat_map(|it| [it.path(), it.path().join(name)]);
-    let mut replaced = places.filter(|it| it.join(REPLACED).exists());
+    let mut replaced = places.filter(|it| it.join(REPLACED).exists() && may_have_moved(it));
     replaced.find(|path| {
         member_in(path).is_some_and(|it| {
             it.name == cluster.name
@@ -125,6 +125,13 @@ fn replaced_neighbor(settings: &Settings, own: &Path) -> Option<PathBuf> {
                     .any(|url| cluster.peer_urls.contains(url))
         })
     })
+}
+
+/// A directory that is still where it last ran was never the data directory, as when a test makes a
+/// new one for each cluster.
+fn may_have_moved(path: &Path) -> bool {
+    let inspection = Inspection::new(Options::new(path), ExtendedOptions::default());
+    Path::new(&inspection.facts.directory.last_start.path) != resolved(path)
 }
 
 fn resolved(path: &Path) -> PathBuf {
