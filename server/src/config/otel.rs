@@ -34,9 +34,11 @@ impl OtelVariables {
         let named = set.filter_map(|(name, it)| Some((name.to_str()?.strip_prefix("OTEL_")?, it)));
         let mut unread = Unread(named.collect(), warnings);
         let mut path = |name| unread.for_exporter(name, |it| Some(PathBuf::from(it)));
+        // Half of a pair must not mean plaintext. Its file then has to hold both parts.
+        let (cert, key) = (path("CLIENT_CERTIFICATE"), path("CLIENT_KEY"));
         let variables = Self {
             trust: Trust {
-                pair: path("CLIENT_CERTIFICATE").zip(path("CLIENT_KEY")),
+                pair: cert.clone().or(key.clone()).zip(key.or(cert)),
                 trusted_ca: path("CERTIFICATE"),
             },
             headers: unread.for_exporter("HEADERS", headers).unwrap_or_default(),

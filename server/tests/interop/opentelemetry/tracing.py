@@ -204,6 +204,8 @@ def an_unusable_flag_only_turns_tracing_off(server):
             member.send("GET", "/v2/keys/", headers=dict(parent(1))).ok()
             equal(member.stop(signal.SIGTERM), 0)
             assert "tracing is off" in member.output(), member.tail()
+    with traced_member(server, collector.port, EXPORTER_OTLP_CLIENT_KEY="/dev/null") as member:
+        member.expect("tracing is off")
     equal(collector.spans, [])
 
 
