@@ -111,13 +111,16 @@ async fn restore_while_throttled_for(time: Duration) {
     bucket.lock().expect("no panic").throttles_until = Some(Instant::now() + time);
     let printed = succeeds(
         &cluster,
-        &format!("snapshot restore --data-dir new --from {url}"),
+        &format!("snapshot restore --data-dir new --from {url} --at latest"),
     );
     assert!(
         printed.contains("503 Service Unavailable; waiting"),
         "{printed}"
     );
-    assert_eq!(extract(&cluster, &format!("--from {url}"))["key"], "kept");
+    assert_eq!(
+        extract(&cluster, &format!("--from {url} --at latest"))["key"],
+        "kept"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
