@@ -94,7 +94,7 @@ async fn every_client_gets_the_same_limit_on_streams() {
         stream.read_exact(&mut settings).await.expect("settings");
         // SETTINGS_MAX_CONCURRENT_STREAMS is 3.
         let found = settings.chunks(6).find_map(|it| it.strip_prefix(&[0, 3]));
-        assert_eq!(found, Some(&832_u32.to_be_bytes()[..]), "{protocols:?}");
+        assert_eq!(found, Some(&2048_u32.to_be_bytes()[..]), "{protocols:?}");
     }
     server.stop().await;
 }

@@ -41,24 +41,24 @@ pub struct Allowance {
     pub connection_bytes: usize,
 }
 
-impl Allowance {
-    /// The window of a stream whose handler reads, as a multiple of its first.
-    pub const WIDE_FACTOR: u32 = 16;
-}
-
 impl Connection {
     /// Guests do not count, so that they cannot get the others held back.
     pub(super) const fn is_bursting(&self) -> bool {
         !self.is_guest && self.requests - self.lasting >= BURST_REQUESTS
     }
+
+    /// Whether it has no more brief calls than go on in a full budget.
+    pub(super) const fn has_few_calls(&self) -> bool {
+        self.has_allowance && self.requests - self.lasting <= UNHELD_CALLS
+    }
 }
 
 impl<H: Clone, W> Admission<H, W> {
-    /// The limit on streams to announce. It is more than the watches and locks that fit the budget,
-    /// so that a client with too many gets a refusal, and does not queue them forever.
+    /// The limit on streams to announce. It is more than the watches and locks that fit the budget
+    /// or may wait for it. A client with too many thus gets refusals, and can still unlock.
     #[must_use]
     pub const fn stream_limit(&self) -> usize {
-        self.level(13) / REQUEST_BYTES
+        2 * (self.total / REQUEST_BYTES)
     }
 
     /// The flow-control window for a request body, which is what it can buffer while it waits. A
@@ -74,7 +74,7 @@ impl<H: Clone, W> Admission<H, W> {
         let window = self.stream_window();
         let fitting = self.room(self.connection(id)) / (REQUEST_BYTES + window);
         let least = (UNHELD_CALLS / self.bursting.max(1)).max(BURST_REQUESTS);
-        let in_flight_bytes = (self.total / 128).max(Allowance::WIDE_FACTOR as usize * window);
+        let in_flight_bytes = self.in_flight_bytes(self.connection(id));
         let connection = self.connection_mut(id);
         // It stays held back until nothing waits, because a wider window releases every body.
         let is_waiting = has_backlog || connection.waiting > 0 && connection.is_bursting();
@@ -125,6 +125,16 @@ impl<H: Clone, W> Admission<H, W> {
         self.bursting -= usize::from(connection.is_bursting());
         change(connection);
         self.bursting += usize::from(connection.is_bursting());
+    }
+
+    /// A window cannot be taken back, so all of them together must fit the free memory.
+    fn in_flight_bytes(&self, connection: &Connection) -> usize {
+        let least = 4 * self.stream_window();
+        if !connection.is_bursting() {
+            return least;
+        }
+        let part = self.level(12).saturating_sub(self.used()) / 16 / self.bursting;
+        part.min(self.total / 64).max(least)
     }
 
     /// The bytes that a connection's calls may still take before it is held back.

@@ -201,7 +201,7 @@ impl<H: Clone, W> Admission<H, W> {
         // that the waiting ones are yet to receive.
         now.since(self.burst_turn_at) >= pause
             && self.connection(id).upload_bytes < self.small_bytes()
-            && self.upload_bytes + self.waiting_bytes + bytes <= self.level(12)
+            && self.used().max(self.upload_bytes + self.waiting_bytes) + bytes <= self.level(12)
     }
 
     fn lane(&self, id: AccountId, kind: ChargeKind) -> Lane {

@@ -12,6 +12,7 @@
 //! | 13.5 | A keepalive stream of a connection that has had one before |
 //! | 14 | A new connection; a request or message of up to 1/32 of the budget |
 //! | 15 | A login or probe; one upload, and the rest of those that have begun |
+//! | 15 | One of a few tiny requests on an HTTP/2 connection with long-lived streams |
 //! | 16 | A tiny request of a connection that holds little |
 //!
 //! For example, if clients hold 55 MiB of a 64 MiB budget (13.75 sixteenths), a charge of 4 MiB for
@@ -69,6 +70,8 @@ impl<H: Clone, W> Admission<H, W> {
             let level = match is_large_message {
                 true if !was_granted_recently => 15,
                 true if is_modest => 13,
+                // An unlock must get past the locks that wait for its memory.
+                false if is_tiny && connection.is_established && connection.has_few_calls() => 15,
                 true | false => 14,
             };
             above(usage.all(), level)

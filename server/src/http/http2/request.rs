@@ -24,6 +24,9 @@ use crate::http::wake_filter::WakeFilter;
 /// A request's fixed charge covers this much unread input.
 const COVERED_BYTES: usize = 8 << 10;
 
+/// gRPC puts the length of a message in this many bytes. hyper may send the first of them alone.
+const PREFIX_BYTES: usize = 5;
+
 /// Receives the rest of a body. The request's task polls it.
 pub(super) struct Receiver {
     stream: RecvStream,
@@ -38,7 +41,7 @@ pub(super) struct Receiver {
 #[derive(Default)]
 struct Arrived {
     data: Bytes,
-    has_begun: bool,
+    received_bytes: usize,
     /// The input that h2 still counts against the windows.
     unreleased_bytes: usize,
     end: Option<Result<(), h2::Error>>,
@@ -167,7 +170,7 @@ impl Arrived {
         let end = loop {
             let data = ready!(stream.poll_data(context));
             let length = data.iter().flatten().map(Bytes::len).sum::<usize>();
-            self.has_begun = true;
+            self.received_bytes = self.received_bytes.saturating_add(length);
             self.unreleased_bytes += length;
             match data {
                 Some(Ok(data)) if self.data.is_empty() => self.data = data,
@@ -211,9 +214,10 @@ impl Body for Parts {
             Some(end) => return Poll::Ready(end.is_err().then_some(Err(BodyError::Broken))),
             None => {
                 arrived.reader = Some(context.waker().clone());
-                // A handler that reads on has the memory for that. Even a small body needs the wide
-                // window, because the first one may narrow during this wait.
-                let has_memory = arrived.has_begun || self.record.upload_bytes() > 0;
+                // A handler that reads past the length has the memory for the rest. Even a small
+                // body needs the wide window, because the first may narrow during this wait.
+                let has_memory =
+                    arrived.received_bytes >= PREFIX_BYTES || self.record.upload_bytes() > 0;
                 drop(arrived);
                 if let Some(window) = self.first_window.take_if(|_| has_memory) {
                     (self.connection.0.windows).widen(self.flow_control.stream_id().into(), window);

@@ -8,12 +8,11 @@
 
 use std::sync::Mutex;
 
-use quorate_core::session::Allowance;
-
 use super::authority::FRAME_HEAD_BYTES;
 use crate::admission::lock;
 
-const FACTOR: u32 = Allowance::WIDE_FACTOR;
+/// The wide window as a multiple of the announced one.
+const FACTOR: u32 = 16;
 
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use tokio::time::sleep;
 
 use super::raw_http2::Connection;
@@ -35,6 +36,31 @@ async fn a_burst_beyond_the_budget_succeeds_beside_watches() {
 }
 
 #[tokio::test]
+async fn a_put_passes_more_watch_streams_than_fit() {
+    let member = Cluster::start(1, &[SMALLEST_BUDGET]).await;
+    let client = connect(member.addresses()[0]);
+    put(&client, "key", "").await;
+    let open = |_| {
+        let requests = stream::iter([create_message(watch_request("watched", "", 0))]);
+        let requests = requests.chain(stream::pending());
+        client.streaming::<_, pb::WatchResponse>("/etcdserverpb.Watch/Watch", requests)
+    };
+    let (mut opening, mut watches) = (
+        FuturesUnordered::from_iter((0..1_500).map(open)),
+        Vec::new(),
+    );
+    while let Some(Ok(watch)) = opening.next().await {
+        watches.push(watch);
+    }
+    assert!(watches.len() < 1_500, "{}", watches.len());
+    // Those that wait for memory do so for longer than this.
+    let hurried = client
+        .with_metadata("grpc-timeout", "8S")
+        .expect("a header");
+    put(&hurried, "key", "").await;
+}
+
+#[tokio::test]
 async fn uploads_on_many_connections_wait_for_each_other() {
     let member = Cluster::start(1, &["--client-memory-bytes=128MiB"]).await;
     let clients = Vec::from_iter((0..40).map(|_| connect(member.addresses()[0])));
@@ -53,7 +79,7 @@ async fn calls_beyond_the_limit_and_the_budget_are_served_unless_canceled_while_
     connection
         .send(&frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 20).to_be_bytes()))
         .await;
-    // The limit is 832. All heads come before the first body, and would take 20 MiB once decoded.
+    // The limit is 2,048. All heads come before any body, and would take 20 MiB once decoded.
     let streams = || (3..8_003).step_by(2);
     let heads = streams().flat_map(|it| raw_http2::begin_call(it, "KV/Put"));
     connection.send(&Vec::from_iter(heads)).await;

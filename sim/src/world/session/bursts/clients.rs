@@ -124,9 +124,9 @@ impl Scenario {
         if draw.one_in(8) {
             // More calls than the limit on streams.
             let call = *draw.pick(&[Call::Put(100), Call::Put(40_000), Call::Get(60_000)]);
-            clients.push(Client::new(vec![call; 4_000], 10 * FAST, draw));
+            clients.push(Client::new(vec![call; 4_500], 10 * FAST, draw));
             return Self {
-                budget_bytes: 64 << 20,
+                budget_bytes: 32 << 20,
                 is_overloaded: false,
                 lag: Duration::ZERO,
                 clients,
