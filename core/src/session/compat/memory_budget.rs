@@ -1,5 +1,5 @@
 //! [`MemoryBudget`], an older way of dividing memory between clients. The server now uses
-//! [`Admission`](crate::session::Admission). This one remains because it is part of the released API.
+//! [`Admission`](crate::session::Admission). This one remains as part of the released API.
 //!
 //! An eighth of the total is reserved for root, an eighth for essential requests, and the rest is
 //! shared. A connection or user may hold only a multiple of what is still free (dynamic thresholds,

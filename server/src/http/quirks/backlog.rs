@@ -277,7 +277,7 @@ mod tests {
                 last += u8::from(step < 4);
                 let open = choice % (last + 1);
                 input.extend(match step {
-                    0 => [frame(HEADERS, 0, last, length), frame(CONTINUATION, 4, last, 1)].concat(),
+                    0 => [frame(HEADERS, 0, last, 1), frame(CONTINUATION, 4, last, 1)].concat(),
                     1..4 => frame(HEADERS, END_HEADERS, last, length),
                     4 => frame(HEADERS, END_HEADERS, open, length),
                     _ => frame(DATA, 0, open, length),
