@@ -218,8 +218,11 @@ impl Roster {
                 entry.id = Some(id);
                 // A member that has moved completes a bootstrap by dialing, although the others'
                 // flags have its old address. Theirs remain as a fallback, for a forwarded port.
-                entry.urls.retain(|url| !member.peer_urls.contains(url));
-                entry.urls.splice(..0, member.peer_urls.iter().cloned());
+                // A peer that is listed without an address is not to be dialed.
+                if !entry.urls.is_empty() {
+                    entry.urls.retain(|url| !member.peer_urls.contains(url));
+                    entry.urls.splice(..0, member.peer_urls.iter().cloned());
+                }
             } else {
                 self.add(&member.name, &member.peer_urls).id = Some(id);
             }
