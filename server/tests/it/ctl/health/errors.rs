@@ -189,7 +189,8 @@ async fn the_advice_of_a_member_that_cannot_start_works() {
         fs::remove_dir_all(lab.path(lost)).expect("a directory");
         lab.expect_refusal(2, &[], advice).await;
         lab.ok("member remove m2").await;
-        fs::remove_dir_all(lab.cluster.data_dir(2)).expect("a data directory");
+        let removed = fs::remove_dir_all(lab.cluster.data_dir(2));
+        assert_eq!(removed.is_ok(), lost != "m2", "a refusal creates nothing");
         lab.expect_refusal(2, &[JOIN], "run `member add` first")
             .await;
         lab.ok(&add).await;
