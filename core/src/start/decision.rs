@@ -14,7 +14,7 @@ pub enum Need {
     Peers,
 }
 
-/// What a start does.
+/// The action that a start takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {
@@ -112,7 +112,7 @@ pub enum Decision {
 }
 
 impl Decision {
-    /// What to do.
+    /// The action to take.
     #[must_use]
     pub const fn action(self) -> Action {
         match self {

@@ -1,4 +1,4 @@
-//! What a process knows before it starts. Paths, URLs and names serve only the messages.
+//! The inputs of the decision at a start. Paths, URLs and names serve only the messages.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -61,7 +61,7 @@ pub enum Force {
     Elsewhere,
 }
 
-/// What the data directory holds.
+/// The contents of the data directory.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Directory {
@@ -151,7 +151,7 @@ pub enum Files {
 pub struct OtherData {
     /// That directory.
     pub path: String,
-    /// What it holds.
+    /// Its contents.
     pub kind: OtherKind,
     /// Why it may be this member's.
     pub connection: String,
@@ -169,7 +169,7 @@ impl OtherData {
     }
 }
 
-/// What another directory holds.
+/// The contents of another directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OtherKind {
@@ -185,7 +185,7 @@ pub enum OtherKind {
     Unreadable,
 }
 
-/// What the checkpoint and the log say.
+/// The facts from the checkpoint and the log.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Log {
@@ -199,7 +199,7 @@ pub struct Log {
     pub is_corrupt: bool,
 }
 
-/// What the other members find when they dial this member's peer URLs.
+/// The result when the other members dial this member's peer URLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Address {
@@ -221,13 +221,13 @@ pub struct Peer {
     pub is_voter: bool,
     /// Whether its member ID is lower than this member's.
     pub has_lower_id: bool,
-    /// What runs there.
+    /// The process that responded there.
     pub state: PeerState,
     /// The ID of the cluster that runs there, if it has told.
     pub cluster_id: Option<u64>,
 }
 
-/// What runs at a peer URL.
+/// The process behind a peer URL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerState {
