@@ -129,7 +129,7 @@ impl ConnectionRecord {
             && self.update_now(Core::has_waited_for_leader)
     }
 
-    /// What an HTTP/2 connection may do in its next turn.
+    /// The limits for the next turn of an HTTP/2 connection.
     pub(crate) fn allowance(&self, has_backlog: bool) -> Allowance {
         self.0.has_backlog.store(has_backlog, Relaxed);
         self.update(|core, id| core.allowance(id, has_backlog))

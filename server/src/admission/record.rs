@@ -160,6 +160,11 @@ impl Record {
         self.update_now(Core::extend_transfer)
     }
 
+    pub(crate) fn on_no_input(&self) {
+        self.update_now(Core::on_no_input);
+        self.connection().wake();
+    }
+
     pub(crate) fn rule(&self) -> Option<&HeaderValue> {
         self.0.live.rule.get().map(Box::as_ref)
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::EXPECT;
 use http::request::Parts;
-use quorate_core::session::RATE_MIN;
+use quorate_core::session::{Allowance, RATE_MIN};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -233,6 +233,7 @@ impl RateCheck<'_> {
             let frame = match poll_fn(|it| Poll::Ready(Pin::new(&mut frame).poll(it))).await {
                 Poll::Ready(frame) => frame,
                 Poll::Pending => {
+                    let frame = report_silence(self.record, frame);
                     let frame = Box::pin(tokio::time::timeout_at(self.deadline(), frame));
                     let Ok(frame) = frame.await else {
                         self.extend()?;
@@ -274,6 +275,19 @@ impl RateCheck<'_> {
         let time_allowed = Duration::from_secs(self.bytes / RATE_MIN) + TIMEOUT;
         let now = Instant::now();
         (*self.began.get_or_insert(now) + time_allowed).min(now + TIMEOUT)
+    }
+}
+
+/// Waits for `frame`. An upload tells core meanwhile that its connection may be blocked.
+async fn report_silence<F: Future + Unpin>(record: Option<&Record>, mut frame: F) -> F::Output {
+    let Some(record) = record.filter(|it| it.upload_bytes() > 0) else {
+        return frame.await;
+    };
+    loop {
+        match tokio::time::timeout(Allowance::BLOCKED_AFTER, &mut frame).await {
+            Ok(frame) => return frame,
+            Err(_) => record.on_no_input(),
+        }
     }
 }
 

@@ -10,9 +10,12 @@
 //!
 //! Not reading from the connection would not do. Clients interleave the frames of their bodies, so
 //! no call could finish, and keepalives would stop too.
+//!
+//! A proxy may pass frames on in their order of arrival. One shut window then *blocks* the uploads
+//! that have their memory. So if those get no input, the free memory goes to the waiting bodies.
 
 use super::requests::REQUEST_BYTES;
-use super::{AccountId, Admission, BODY_COPIES, Connection};
+use super::{AccountId, Admission, BODY_COPIES, Connection, Direction};
 use crate::time::{Duration, Instant};
 
 /// A connection bursts with this many brief requests. At least as many of them always go on.
@@ -28,17 +31,25 @@ const BURST_GAP_MAX: Duration = Duration::from_secs(1);
 /// large one.
 const NARROW_WINDOW_BYTES: usize = 256;
 
-/// What a connection may do in its next turn.
+/// The limits for the next turn of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Allowance {
     /// The calls that may start.
     pub calls: usize,
-    /// What a stream may send before its handler reads. A change applies to open streams too.
+    /// The window of a stream whose handler does not read yet. A change applies to open streams.
     pub stream_bytes: usize,
-    /// What may be on its way for all streams together. It bounds the input that arrives before the
-    /// client learns of a narrower window.
+    /// The window for all streams together. It bounds the input that arrives before the client
+    /// learns of a narrower window.
     pub connection_bytes: usize,
+}
+
+impl Allowance {
+    /// A connection is blocked once its uploads have had no input for this long.
+    pub const BLOCKED_AFTER: Duration = Duration::from_millis(500);
+
+    /// The window of its streams is then this multiple of the usual one.
+    pub const BLOCKED_FACTOR: u32 = 8;
 }
 
 impl Connection {
@@ -75,19 +86,33 @@ impl<H: Clone, W> Admission<H, W> {
         let fitting = self.room(self.connection(id)) / (REQUEST_BYTES + window);
         let least = (UNHELD_CALLS / self.bursting.max(1)).max(BURST_REQUESTS);
         let in_flight_bytes = self.in_flight_bytes(self.connection(id));
+        let has_free_memory = self.used() < self.level(13);
         let connection = self.connection_mut(id);
         // It stays held back until nothing waits, because a wider window releases every body.
         let is_waiting = has_backlog || connection.waiting > 0 && connection.is_bursting();
         connection.is_held_back = is_waiting && (fitting == 0 || connection.is_held_back);
+        connection.is_blocked &= is_waiting;
         connection.has_allowance = true;
+        let stream_bytes = if connection.is_blocked && has_free_memory {
+            window * Allowance::BLOCKED_FACTOR as usize
+        } else if connection.is_held_back {
+            NARROW_WINDOW_BYTES
+        } else {
+            window
+        };
         Allowance {
             calls: fitting.max(least.saturating_sub(connection.requests - connection.lasting)),
-            stream_bytes: match connection.is_held_back {
-                true => NARROW_WINDOW_BYTES,
-                false => window,
-            },
+            stream_bytes,
             connection_bytes: in_flight_bytes + connection.upload_bytes / BODY_COPIES,
         }
+    }
+
+    /// Call this for each [`Allowance::BLOCKED_AFTER`] that a request waits for more of its body.
+    /// Its connection then needs a turn.
+    pub fn on_no_input(&mut self, now: Instant, id: AccountId) {
+        let connection = self.connection_mut(id);
+        let silence = now.since(connection.flows[Direction::Input as usize].at);
+        connection.is_blocked |= connection.is_bursting() && silence >= Allowance::BLOCKED_AFTER;
     }
 
     /// Records that a request may stay open for as long as its client or an operator's rule wants.

@@ -198,6 +198,7 @@ struct Connection {
     /// Whether its driver obeys an [`Allowance`].
     has_allowance: bool,
     is_held_back: bool,
+    is_blocked: bool,
     /// See [`Admission::has_waited_for_leader`].
     failing_until: Instant,
     is_guest: bool,
@@ -286,6 +287,7 @@ impl<H: Clone, W> Admission<H, W> {
             waiting: 0,
             has_allowance: false,
             is_held_back: false,
+            is_blocked: false,
             failing_until: Instant::default(),
             is_guest: true,
             is_established: false,

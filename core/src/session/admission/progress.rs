@@ -41,7 +41,7 @@ pub enum Direction {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Flow {
     bytes: u64,
-    at: Instant,
+    pub(super) at: Instant,
 }
 
 /// The transfer of a request's body or response.

@@ -136,12 +136,8 @@ impl Calls {
             while self.release_oldest() {}
         }
         self.target = None;
-        if self
-            .held
-            .first_key_value()
-            .is_some_and(|it| *it.0 <= stream)
-            && let Some((&target, (_, data_bytes))) = self.held.range_mut(stream..).next()
-        {
+        let is_held = self.held.keys().next().is_some_and(|&it| it <= stream);
+        if is_held && let Some((&target, (_, data_bytes))) = self.held.range_mut(stream..).next() {
             let bytes = payload_length(head) * usize::from(kind == DATA);
             *data_bytes += bytes;
             (self.target, self.data_bytes) = (Some(target), self.data_bytes + bytes);

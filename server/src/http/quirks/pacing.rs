@@ -141,11 +141,8 @@ impl<S> PacedStream<S> {
         let allowance = state.connection.record().allowance(!calls.is_empty());
         calls.begin_turn(allowance.calls);
         let bytes = allowance.stream_bytes;
-        if state
-            .window_bytes
-            .replace(bytes)
-            .is_some_and(|it| it != bytes)
-        {
+        let announced = state.window_bytes.replace(bytes);
+        if announced.is_some_and(|it| it != bytes) {
             state.connection.0.windows.announce(windows::size(bytes));
             state.stream.rewriter.awaited_acks += 1;
         }
@@ -194,8 +191,8 @@ impl<S> State<S> {
 
     fn charge_backlog(&mut self, context: &Context<'_>) -> io::Result<()> {
         let (calls, record) = (&self.stream.stream.calls, self.connection.record());
-        // A client that obeys the limit on streams and their windows stays far below this.
-        if calls.memory_bytes() > record.budget().total() / 2 {
+        // A client that obeys the limit on streams and their windows stays below this.
+        if calls.memory_bytes() > record.budget().total() {
             record.report(Limit::Memory, Action::Closed);
             return Err(io::Error::other("too many calls wait"));
         }
@@ -258,11 +255,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
         state.socket().on_buffered(buffered);
         let trailers = (after.trailers - before.trailers) * TRAILERS_FRAMES;
         let frames = after.frames - before.frames;
-        state
-            .connection
-            .0
-            .unanswered_frames
-            .fetch_add(frames + trailers, SeqCst);
+        let unanswered = &state.connection.0.unanswered_frames;
+        unanswered.fetch_add(frames + trailers, SeqCst);
         if trailers > 0 && after.fields - before.fields > frames * USUAL_FIELDS_MAX {
             state.socket().pause_input(TRAILERS_PAUSE);
         }

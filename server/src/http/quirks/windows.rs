@@ -8,11 +8,16 @@
 
 use std::sync::Mutex;
 
+use quorate_core::session::Allowance;
+
 use super::authority::FRAME_HEAD_BYTES;
 use crate::admission::lock;
 
-/// The wide window as a multiple of the announced one.
-const FACTOR: u32 = 16;
+/// The part that a stream gets for its handler, as a multiple of the window that it began with.
+const WITHHELD: u32 = 15;
+
+/// h2's window as such a multiple. It must cover the largest one that is ever announced.
+const FACTOR: u32 = Allowance::BLOCKED_FACTOR + WITHHELD;
 
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
@@ -53,7 +58,7 @@ pub(super) fn withhold(frame: &mut [u8], streams_max: u32) {
 impl Windows {
     /// Gives `stream` the rest of its window. Call this at most once for a stream.
     pub(in crate::http) fn widen(&self, stream: u32, announced: u32) {
-        let rest = wide(announced) - announced;
+        let rest = announced * WITHHELD;
         let (stream, rest) = (stream.to_be_bytes(), rest.to_be_bytes());
         lock(&self.0).extend([&WINDOW_UPDATE[..], &stream, &rest].concat());
     }

@@ -149,6 +149,12 @@ async def values(client):
     await asyncio.gather(*(client.call(*it) for it in calls))
 
 
+async def large_values(client):
+    """In the smallest budget, these exceed their windows, and cannot all have memory at once."""
+    clients = [type(client)() for _ in range(6)]
+    await asyncio.gather(*(it.call(PUT, put(100_000)) for it in clients * 130))
+
+
 async def many_connections(client):
     clients = [type(client)() for _ in range(20)]
     await asyncio.gather(*(it.call(PUT, put(2_000)) for it in clients * 1_000))

@@ -28,6 +28,8 @@ pub(super) struct Client {
     pub link_bytes: usize,
     /// Whether it sends one whole body after the other, instead of a frame of each in turn.
     pub is_sequential: bool,
+    /// Whether a frame for a shut window holds up all that follow it, as in some proxies.
+    pub is_proxy: bool,
     /// Some clients send the heads of all calls before the first body.
     pub starts_per_tick: usize,
     pub connection: Option<Connection>,
@@ -64,6 +66,7 @@ impl Client {
             queued: calls.into(),
             link_bytes,
             is_sequential: draw.percent(30),
+            is_proxy: false,
             starts_per_tick: *draw.pick(&[500, usize::MAX]),
             connection: None,
             turns: Default::default(),
@@ -114,6 +117,20 @@ impl Scenario {
             let calls = vec![Call::Put(bytes); count];
             let upload = |_| Client::new(calls.clone(), FAST, draw);
             clients.extend((0..40).map(upload));
+            return Self {
+                budget_bytes: 128 << 20,
+                is_overloaded: false,
+                lag: Duration::ZERO,
+                clients,
+            };
+        }
+        if draw.one_in(8) {
+            // The bodies exceed their windows. They fit the budget, but their copies do not.
+            let (bytes, count) = *draw.pick(&[(100_000, 500), (400_000, 120)]);
+            clients.push(Client {
+                is_proxy: true,
+                ..Client::new(vec![Call::Put(bytes); count], 10 * FAST, draw)
+            });
             return Self {
                 budget_bytes: 128 << 20,
                 is_overloaded: false,

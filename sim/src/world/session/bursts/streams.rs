@@ -1,8 +1,8 @@
 //! Takes each call of a drill through the stages that it has in the server.
 
 use quorate_core::session::{
-    AccountId, AdmissionOutput, ChargeKind, Claim, Direction, QueuePlace, RATE_MIN, WAIT_MAX,
-    WriteWeight,
+    AccountId, AdmissionOutput, Allowance, ChargeKind, Claim, Direction, QueuePlace, RATE_MIN,
+    WAIT_MAX, WriteWeight,
 };
 use quorate_core::{Config, Duration, Instant};
 
@@ -105,6 +105,7 @@ impl Drill {
     /// Moves one tick's worth of frames over a client's link.
     pub(super) fn move_frames(&mut self, client: usize, direction: Direction) -> Verdict {
         let mut left = self.clients[client].link_bytes;
+        let is_proxy = self.clients[client].is_proxy;
         let allowance = self.connection(client).allowance;
         if direction == Direction::Input {
             left = left.min(allowance.connection_bytes) - self.connection(client).early_bytes;
@@ -117,7 +118,10 @@ impl Drill {
                 true => FRAME_BYTES,
                 false => allowance.stream_bytes.saturating_sub(stream.moved),
             };
-            if room == 0 {
+            if room == 0 && is_proxy {
+                self.clients[client].turns[direction as usize].push_front(id);
+                break;
+            } else if room == 0 {
                 stream.is_window_shut = true;
                 continue;
             }
@@ -200,6 +204,9 @@ impl Drill {
         for (&id, stream) in &mut self.streams {
             let waited = now.since(stream.since);
             let body_time = BODY_TIMEOUT + Duration::from_secs(stream.moved as u64 / RATE_MIN);
+            if stream.stage == Stage::Body && waited >= Allowance::BLOCKED_AFTER {
+                admission.on_no_input(now, id);
+            }
             let may_go_on = if stream.client == BYSTANDER && !self.is_overloaded {
                 stream.stage == Stage::Commit
                     || waited.min(now.since(self.paused_at)) <= BYSTANDER_WAIT_MAX
