@@ -6,7 +6,9 @@
 # both, so each failure also leaves a `failed-TIME.log`.
 
 # Every other file is an input of every gate but the simulator's, so a new file needs no entry here.
-rarely_read=(docs {README,SECURITY}.md book.toml .ci/released-failures.txt benches/instructions.txt)
+rarely_read=(
+    docs {CHANGELOG,README,SECURITY}.md book.toml .ci/released-failures.txt benches/instructions.txt
+)
 
 # list_inputs GATE: prints the mode, hash and name of each file that the gate depends on.
 list_inputs() {
