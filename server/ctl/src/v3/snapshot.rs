@@ -10,6 +10,7 @@ use quorate::v2::headers::AGE_MS;
 use quorate_client::v3::{CallError, Client};
 use quorate_proto as pb;
 use ring::digest::{self, SHA256, SHA256_OUTPUT_LEN};
+use serde_json::json;
 use tokio::time::timeout;
 
 use super::context::Context;
@@ -51,9 +52,14 @@ impl Command {
                     _ = signals.recv() => Err(Error::new("interrupted")),
                 };
                 saved.map_err(|error| error.with_exit(exit::v3::INTERRUPTED))?;
-                outln!("Snapshot saved at {}", file.display());
+                if context.options.is_json() {
+                    output::json(&json!({ "saved": file.to_string_lossy() }));
+                } else {
+                    outln!("Snapshot saved at {}", file.display());
+                }
                 crate::client::confirm_save(&context.options).await;
                 if context.printer.is_3_7()
+                    && !context.options.is_json()
                     && let Ok(status) = client.call(pb::StatusRequest {}).await
                     && !status.storage_version.is_empty()
                 {
