@@ -200,7 +200,13 @@ impl Response {
         // For unknown, duplicate and removed members, etcd's message already is the reason.
         let is_explained = matches!(self.status.as_u16(), 404 | 409 | 410);
         if !is_explained && let Some(reason) = self.headers.get("x-quorate-reason") {
-            message = format!("{message}: {}", String::from_utf8_lossy(reason.as_bytes()));
+            let reason = String::from_utf8_lossy(reason.as_bytes());
+            // Like etcd, a member calls every other refused change an "Internal Server Error".
+            message = if self.status.canonical_reason() == Some(&message) {
+                reason.into_owned()
+            } else {
+                format!("{message}: {reason}")
+            };
         }
         if self.status.is_server_error() {
             return Error::unavailable(message);
