@@ -91,6 +91,7 @@ struct Serving {
     task: JoinHandle<()>,
     /// The tasks that reload certificates, which end when dropped.
     tls_reloads: JoinSet<()>,
+    peer_tls: DeferredTls,
     handles_sighup: bool,
 }
 
@@ -183,6 +184,7 @@ impl Server {
                 .extend(serving.first_url(settings));
         }
 
+        let is_restored = quorate_runtime::is_restored(&settings.data_dir);
         if prepare(&mut plan, decision, pod.as_deref()).await? == Role::Proxy {
             return Self::proxy(&plan.settings, serving, &router, &tls).await;
         }
@@ -211,6 +213,9 @@ impl Server {
         let run = spawn_blocking(move || Run::begin(&data_dir))
             .await
             .map_err(io::Error::other)??;
+        if is_restored {
+            run.log.record_restore(node.cluster_id());
+        }
         plan.etcd.receipt.store().await;
         note_data_dir(&settings);
         default_quota.store();
@@ -233,7 +238,9 @@ impl Server {
         }
         let mut health = HealthInputs::load(&node, &settings);
         health.events = Some(Arc::clone(&run.log));
-        health.refused_certificates = tls.get().map(|it| it.refused_certificates());
+        let record = |tls: &DeferredTls| tls.get().map(|it| it.record()).unwrap_or_default();
+        health.client_tls = record(&tls);
+        health.peer_tls = record(&serving.peer_tls);
         let member = Member::new(node, &settings, log_level, health);
         router.open_member(member, &settings);
         let mode = Mode::Member(running, run);
@@ -391,6 +398,7 @@ impl Serving {
             probes.cover_client_ports(&mut clients, &client_router, connections_max, &stopped)?;
         }
         let metrics = probes.serve(metrics, router, Arc::clone(&tls), stopped.clone(), GRACE);
+        let for_peers = Arc::clone(&peer_tls);
         let task = tokio::spawn(async move {
             // The probe thread runs for as long as this task holds it.
             let _probes = probes;
@@ -400,7 +408,7 @@ impl Serving {
             tokio::join!(
                 clients.serve_within(budget, &client_router, &tls, stopping, GRACE),
                 metrics,
-                peers.serve_within(peer_budget, &peer_router, &peer_tls, stopped, GRACE)
+                peers.serve_within(peer_budget, &peer_router, &for_peers, stopped, GRACE)
             );
             client_router.flush_telemetry().await;
         });
@@ -412,6 +420,7 @@ impl Serving {
             stop,
             task,
             tls_reloads,
+            peer_tls,
             handles_sighup: settings.handles_sighup,
         })
     }

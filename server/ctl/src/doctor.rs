@@ -6,8 +6,8 @@ use clap::Args;
 use futures_util::future::{join, join_all};
 use http::StatusCode;
 use quorate::admin::findings::{
-    Advice, Archive, Finding, Lag, RestoreTest, Severity, Survey, Timeline, advertised_urls,
-    assess, notes, tolerance,
+    Advice, Archive, Finding, Fix, Lag, RestoreTest, Severity, Survey, Timeline, advertised_urls,
+    assess, notes, own_tls_files, tolerance,
 };
 use quorate_backup::archive::{self, Location, Point, Restored};
 use quorate_backup::feed::{APPLIED, CURRENT_AT, Mark, now_ms, parse_position, position_text};
@@ -109,6 +109,10 @@ impl Doctor {
             Some((Err(error), _)) => Some(Archive::Unreadable(error.to_string())),
             None => None,
         };
+        let options = client.options();
+        if let Some(bundle) = &options.ca_file {
+            findings.extend(own_tls_files(&survey, bundle, options.cert_file.as_deref()));
+        }
         findings.extend(assess(&survey));
         Ok((survey, findings))
     }
@@ -242,7 +246,7 @@ async fn examine_endpoints(client: &Client, closed: &[String], list_error: &Erro
             ),
             Err(error) => {
                 let fix = match error.tls_fix() {
-                    Some(fix) => Advice::CorrectTls.with(fix),
+                    Some(fix) => Fix::for_tls(fix),
                     None => {
                         Advice::CorrectEndpoints.with("start the member, or correct --endpoints")
                     }

@@ -89,6 +89,7 @@ fn link(link: PeerLink) -> PeerLink {
         error_kind: link.error_kind,
         redial_error: link.redial_error_kind.clone(),
         redial_error_kind: link.redial_error_kind,
+        tcp_blocked: link.tcp_blocked,
     }
 }
 
@@ -133,6 +134,8 @@ mod tests {
             "limits": [{ "prefix": text }], "guestRead": [text], "settings": { "cors": text },
             "obstacles": [{ "kind": "start", "detail": text }],
             "stuckClients": [{ "cause": "watch", "client": text, "detail": text }],
+            "deniedClients": [{ "cause": "denied", "client": text, "detail": text }],
+            "certificatesToRenew": [{ "name": text }], "trust": { "client": { "issuer": text } },
             "load": { "prefixes": [{ "key": text }] },
         });
         let public = of(from_value(status).expect("a status"));

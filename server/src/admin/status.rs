@@ -18,10 +18,12 @@ use crate::auth::guests::GuestRights;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 use crate::sync::lock;
-use crate::telemetry::health_inputs::Obstacle;
+use crate::telemetry::health_inputs::{Obstacle, history_limit};
 pub use crate::telemetry::recent::LoggedError;
 use crate::telemetry::recent::{self, WINDOW};
 use crate::telemetry::stuck_clients::StuckClient;
+use crate::telemetry::tls_record::ClientCertificate;
+use crate::telemetry::trust::MemberTrust;
 use crate::usage::{Report, RuleUse};
 
 /// A slow disk must not delay the status, or the metrics that include it.
@@ -153,6 +155,16 @@ pub struct MemberStatus {
     pub(crate) unlisted_peer_urls: Vec<String>,
     /// The roles in its applied membership. `None` before 0.5.0.
     pub roles: Option<Roles>,
+    /// Its loaded CAs and revocation lists. 0.5.0 reports neither this nor the following.
+    pub(crate) trust: Option<MemberTrust>,
+    pub(crate) certificates_to_renew: Vec<ClientCertificate>,
+    /// Not in `stuck_clients`, where 0.5.0 would take them for refused certificates.
+    pub(crate) denied_clients: Vec<StuckClient>,
+    pub(crate) on_tmpfs: bool,
+    /// If history is very short: the most seconds that it covers, and the limit that it is nearest.
+    pub(crate) short_history: Option<(u64, String)>,
+    /// The IDs of all members as of the last entry in its log.
+    pub(crate) last_members: BTreeSet<String>,
 }
 
 /// Which members vote, by their IDs.
@@ -196,6 +208,8 @@ pub struct PeerLink {
     pub(crate) redial_error_kind: Option<String>,
     /// Why a new connection would fail, although this one works.
     pub(crate) redial_error: Option<String>,
+    /// Whether its peer port accepts no TCP connection, although QUIC works.
+    pub(crate) tcp_blocked: bool,
 }
 
 impl MemberStatus {
@@ -259,6 +273,7 @@ pub(super) async fn describe(
             .as_ref()
             .map(|it| it.kind.as_str().to_owned()),
         redial_error: peer.redial_error.as_ref().map(ToString::to_string),
+        tcp_blocked: peer.is_connected && lock(&inputs.tcp_blocked).contains(id),
     });
     let listed = diagnostics.membership.members().get(&raft.id);
     let hashes = diagnostics.recent_hashes.iter();
@@ -297,7 +312,7 @@ pub(super) async fn describe(
         leader_priority: Some(diagnostics.leader_priority),
         recent_elections: Some(diagnostics.recent_elections),
         oldest_disk_operation_seconds: Some(disk.oldest_operation.as_secs_f64()),
-        recent_errors: Some(recent::errors()),
+        recent_errors: Some(recent_errors(member, view)),
         token_key: inputs.token_key.clone(),
         request_limits: inputs.request_limits,
         clock_seconds: UNIX_EPOCH.elapsed().ok().map(|it| it.as_secs()),
@@ -318,6 +333,15 @@ pub(super) async fn describe(
         unlisted_peer_urls: listed
             .map_or_else(Vec::new, |it| inputs.unlisted_peer_urls(&it.peer_urls)),
         roles: Some(roles(member, view, diagnostics)),
+        trust: Some(inputs.trust()),
+        certificates_to_renew: inputs.client_tls.certificates_to_renew(now),
+        denied_clients: inputs.denied.report(now),
+        on_tmpfs: inputs.is_on_tmpfs,
+        short_history: inputs
+            .history_span
+            .if_short(now, view)
+            .map(|span| (span.as_secs() + 1, history_limit(view))),
+        last_members: last_members(view),
         load: None,
         limits,
         auth_enabled: auth.is_enabled(),
@@ -331,6 +355,24 @@ pub(super) async fn describe(
             .collect(),
         purge: diagnostics.purge.as_ref().map(PurgeProgress::of),
     }
+}
+
+fn recent_errors(member: &Member, view: &View) -> Vec<LoggedError> {
+    let mut errors = recent::errors();
+    if member.node.file_corruption().is_none() && view.status.repairing.is_none() {
+        errors.iter_mut().for_each(LoggedError::mark_repaired);
+    }
+    errors
+}
+
+fn last_members(view: &View) -> BTreeSet<String> {
+    let last = &view.status.configuration;
+    let groups = [&last.voters, &last.outgoing, &last.learners];
+    groups
+        .into_iter()
+        .flatten()
+        .map(ToString::to_string)
+        .collect()
 }
 
 fn roles(member: &Member, view: &View, diagnostics: &Diagnostics) -> Roles {

@@ -138,6 +138,13 @@ pub(crate) async fn sample(member: Arc<Member>, budget: Arc<Budget>) {
         let mut last = Meters::read(&member.node);
         loop {
             traffic::sample_delayed_calls(&member).await;
+            if let Ok(view) = member.node.view().await {
+                member
+                    .monitoring
+                    .health
+                    .history_span
+                    .sample(Instant::now(), &view);
+            }
             sleep(FRAME).await;
             // An overloaded member may refuse this, and its frames matter most then.
             let diagnostics = member.node.diagnostics().await.into_iter();

@@ -119,6 +119,11 @@ impl Drop for Reporter<'_> {
             }
             Some(_) => Outcome::Failed,
         };
+        if outcome == Outcome::Denied
+            && let Some(record) = Record::of(self.head)
+        {
+            self.member.monitoring.on_denied(record, "HTTP status 401");
+        }
         let effect = self.effect.take();
         let event = Event {
             kind: self.kind,

@@ -1,4 +1,4 @@
-//! The expiry times of the configured certificate files and whether they are usable, as metrics.
+//! The validity of the configured certificate files and whether they are usable, as metrics.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,42 @@ use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 use quorate_runtime::Node;
 use quorate_runtime::tls::PemFile;
+use serde::{Deserialize, Serialize};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
 use crate::config::{ClientTls, Settings};
+
+const WARNING_SECONDS_MAX: u64 = 30 * 24 * 3600;
+
+/// A short-lived certificate is due in the last fifth of its life, as in the alerts. Tools such as
+/// cert-manager renew one when a third is left.
+const WARNING_DIVISOR: u64 = 5;
+
+/// A certificate's period of validity, in seconds. Ordered by its end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Validity {
+    /// A Unix time.
+    pub(crate) expiry: u64,
+    pub(crate) lifetime: u64,
+}
+
+impl Validity {
+    pub(super) fn of(certificate: &X509Certificate<'_>) -> Self {
+        let dates = certificate.validity();
+        let [start, expiry] =
+            [dates.not_before, dates.not_after].map(|it| it.timestamp().max(0).unsigned_abs());
+        let lifetime = expiry.saturating_sub(start);
+        Self { expiry, lifetime }
+    }
+
+    /// Whether the certificate should have been renewed by the Unix time `now`.
+    pub(crate) fn ends_soon(self, now: u64) -> bool {
+        let margin = WARNING_SECONDS_MAX.min(self.lifetime / WARNING_DIVISOR);
+        self.expiry < now.saturating_add(margin)
+    }
+}
 
 /// For each certificate file: its flag, its path, and the path of its key unless it is a CA bundle.
 /// The files are read at each scrape, because they can be replaced.
@@ -41,18 +74,30 @@ pub(crate) fn register(node: &Node, settings: &Settings) {
 
 impl Collector for CertificateFiles {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let validities = Vec::from_iter(self.0.iter().filter_map(|(flag, path, key)| {
+            Some(([("flag", *flag)], validity(path, key.is_none())?))
+        }));
         let mut metric = encoder.encode_descriptor(
             "quorate_certificate_expiry_seconds",
             "When the certificate file of a flag expires, in seconds since the Unix epoch",
             None,
             MetricType::Gauge,
         )?;
-        for (flag, path, _) in &self.0 {
-            if let Some(time) = expiry(path, flag.ends_with("ca-file")) {
-                metric
-                    .encode_family(&[("flag", *flag)])?
-                    .encode_gauge(&time)?;
-            }
+        for (labels, validity) in &validities {
+            metric
+                .encode_family(labels)?
+                .encode_gauge(&validity.expiry.cast_signed())?;
+        }
+        let mut metric = encoder.encode_descriptor(
+            "quorate_certificate_lifetime_seconds",
+            "How long the certificate file of a flag is valid in all, in seconds",
+            None,
+            MetricType::Gauge,
+        )?;
+        for (labels, validity) in &validities {
+            metric
+                .encode_family(labels)?
+                .encode_gauge(&validity.lifetime.cast_signed())?;
         }
         let mut metric = encoder.encode_descriptor(
             "quorate_certificate_unusable",
@@ -80,11 +125,11 @@ fn load(path: &Path, key: Option<&Path>) -> Result<(), String> {
 
 /// A chain expires with its first certificate to expire. A CA bundle often keeps retired CAs, and
 /// expires with its last.
-fn expiry(path: &Path, is_bundle: bool) -> Option<i64> {
+fn validity(path: &Path, is_bundle: bool) -> Option<Validity> {
     let certificates = PemFile::read(path).ok()?.certificates().ok()?;
     let parsed = certificates
         .iter()
         .filter_map(|der| parse_x509_certificate(der).ok());
-    let times = parsed.map(|(_, certificate)| certificate.validity().not_after.timestamp());
+    let times = parsed.map(|(_, certificate)| Validity::of(&certificate));
     if is_bundle { times.max() } else { times.min() }
 }

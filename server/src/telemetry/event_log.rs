@@ -48,6 +48,8 @@ pub(crate) enum Kind {
     /// A start that no clean stop has preceded.
     Crash,
     Stop,
+    /// The first start on a restored backup.
+    Restore,
     Election,
     Members,
     Format,
@@ -151,6 +153,11 @@ impl EventLog {
         {
             self.record(kind, "", text);
         }
+    }
+
+    pub(crate) fn record_restore(&self, cluster_id: u64) {
+        let text = format!("cluster {cluster_id:x} has started from a restored backup");
+        self.record(Kind::Restore, "", &text);
     }
 
     fn record_start(&self) {

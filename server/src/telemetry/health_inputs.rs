@@ -2,7 +2,7 @@
 //! its flags require client certificates, when it was last backed up, signs of lost data, doubtful
 //! settings, and earlier values of its counters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -10,16 +10,22 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use quorate_core::NodeId;
 use quorate_core::replica::Impairment;
 use quorate_runtime::{BackupKind, Diagnostics, Node, PeerTls, View, forced_from};
+use quorate_storage::layout::WAL;
 use quorate_util::addresses::listens_at;
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
 use super::event_log::EventLog;
+use super::history_span::HistorySpan;
 use super::recent::CounterHistory;
 use super::stuck_clients::{StuckClient, StuckClients};
+use super::tls_record::TlsRecord;
+use super::trust::MemberTrust;
 use crate::config::{Listen, Settings};
+use crate::sync::lock;
 
 /// The file in the data directory with the cluster ID and the Unix time of the last snapshot that a
 /// client saved. It is not synced, because losing it only makes `doctor` warn of a missing backup.
@@ -50,8 +56,14 @@ pub(crate) struct HealthInputs {
     pub(crate) events: Option<Arc<EventLog>>,
     pub(crate) obstacles: Mutex<Vec<Obstacle>>,
     pub(crate) stuck_watches: StuckClients,
+    pub(crate) denied: StuckClients,
     /// Shared with the listeners' TLS, which exists earlier.
-    pub(crate) refused_certificates: Option<Arc<StuckClients>>,
+    pub(crate) client_tls: Arc<TlsRecord>,
+    pub(crate) peer_tls: Arc<TlsRecord>,
+    pub(crate) is_on_tmpfs: bool,
+    pub(crate) history_span: HistorySpan,
+    /// The connected peers whose peer port accepts no TCP connection.
+    pub(crate) tcp_blocked: Mutex<BTreeSet<NodeId>>,
 }
 
 /// Something that harms no open connection or file, but would stop a new one or a restart.
@@ -103,6 +115,8 @@ impl HealthInputs {
             peer_listen: settings.cluster.listen.clone(),
             advertised_peer_urls: settings.cluster.peer_urls.clone(),
             forced_from: forced_from(&settings.data_dir),
+            is_on_tmpfs: is_on_tmpfs(&settings.data_dir)
+                || is_on_tmpfs(&settings.data_dir.join(WAL)),
             doubts: settings.doubts.clone(),
             token_key: Some(key.unwrap_or_else(|| "none".to_owned())),
             request_limits: Some((settings.value_bytes_max, settings.v3.txn_ops_max)),
@@ -154,12 +168,15 @@ impl HealthInputs {
         for watch in &mut stuck {
             watch.detail += &format!(", dropped by a compaction or {}", history_limit(view));
         }
-        stuck.extend(
-            self.refused_certificates
-                .iter()
-                .flat_map(|it| it.report(now)),
-        );
+        stuck.extend(self.client_tls.refused.report(now));
         stuck
+    }
+
+    pub(crate) fn trust(&self) -> MemberTrust {
+        MemberTrust {
+            client: lock(&self.client_tls.loaded).clone(),
+            peer: lock(&self.peer_tls.loaded).clone(),
+        }
     }
 
     /// Records that a client has saved a snapshot whose state is `age` old, unless a newer snapshot
@@ -190,7 +207,7 @@ impl HealthInputs {
 }
 
 /// The limit that history is closest to.
-fn history_limit(view: &View) -> String {
+pub(crate) fn history_limit(view: &View) -> String {
     let settings = &view.settings;
     let events = view.status.revision.0.saturating_sub(view.oldest.0) + 1;
     if settings.history_events > 0 && events > settings.history_events / 2 {
@@ -203,6 +220,17 @@ fn history_limit(view: &View) -> String {
             settings.history_age
         )
     }
+}
+
+#[cfg(target_os = "linux")]
+fn is_on_tmpfs(path: &Path) -> bool {
+    const TMPFS_MAGIC: i128 = 0x0102_1994;
+    rustix::fs::statfs(path).is_ok_and(|it| i128::from(it.f_type) == TMPFS_MAGIC)
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn is_on_tmpfs(_: &Path) -> bool {
+    false
 }
 
 fn unix_time() -> Duration {

@@ -6,6 +6,7 @@ mod collection;
 pub mod counters;
 pub(crate) mod event_log;
 pub(crate) mod health_inputs;
+mod history_span;
 mod log_file;
 mod log_queue;
 pub mod logging;
@@ -17,7 +18,9 @@ pub(crate) mod security;
 pub(crate) mod stuck_clients;
 pub mod systemd;
 pub mod timing;
+pub(crate) mod tls_record;
 pub(crate) mod trace;
+pub(crate) mod trust;
 
 use std::path::PathBuf;
 use std::sync::Arc;

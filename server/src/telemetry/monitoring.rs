@@ -7,6 +7,8 @@ use tokio::sync::watch;
 
 use super::collection::Collections;
 use super::health_inputs::HealthInputs;
+use super::stuck_clients::Cause;
+use crate::admission::Record;
 use crate::usage::Activity;
 
 #[derive(Debug)]
@@ -26,5 +28,13 @@ impl Monitoring {
             collections: Collections::new(),
             delayed_calls: watch::Sender::default(),
         })
+    }
+
+    /// Counts a request whose credentials were missing, wrong or insufficient.
+    pub(crate) fn on_denied(&self, record: &Record, reason: &str) {
+        record.facts(|facts| facts.counts.denied += 1);
+        self.health
+            .denied
+            .record_request(record, Cause::Denied, reason);
     }
 }

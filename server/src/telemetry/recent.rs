@@ -37,6 +37,22 @@ pub struct LoggedError {
     pub seconds_ago: u64,
 }
 
+impl LoggedError {
+    /// Once a member has no corruption left, replaces what its storage has advised for the time
+    /// until then, such as not to restart it. The fields that follow the message remain.
+    pub(crate) fn mark_repaired(&mut self) {
+        const SUBJECTS: [&str; 2] = ["found corrupt or missing files", "WAL corruption found"];
+        if let Some((subject, rest)) = self.text.split_once(": ")
+            && SUBJECTS.contains(&subject)
+            && let Some(end) = rest.find(" file=").or_else(|| rest.find(" what="))
+            && let (advice, fields) = rest.split_at(end)
+            && advice.contains(" until ")
+        {
+            self.text = format!("{subject}: that has been repaired; check the disk{fields}");
+        }
+    }
+}
+
 /// Remembers the events that it gets as errors.
 pub(super) struct ErrorRecorder;
 

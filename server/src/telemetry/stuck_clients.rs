@@ -18,6 +18,7 @@ const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// A client is forgotten after this pause. gRPC's longest backoff is 144 s.
 const PAUSE_MAX: Duration = Duration::from_secs(150);
 
+/// Both limits apply to each cause, so that those which anyone can provoke hide no other.
 const TRACKED_MAX: usize = 256;
 const REPORTED_MAX: usize = 5;
 
@@ -35,13 +36,17 @@ pub(crate) enum Cause {
     Watch,
     /// Its certificate is from a trusted CA, but is refused.
     Certificate,
+    /// Its certificate is missing or from an unknown CA, so nothing shows who it is.
+    Untrusted,
+    /// Its credentials are missing, wrong or insufficient.
+    Denied,
     /// The operator has locked it out. A later release's causes count as this too.
     #[serde(other)]
     Revoked,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct StuckClients(Mutex<BTreeMap<StuckClient, Attempts>>);
+pub(crate) struct StuckClients(Mutex<BTreeMap<Cause, BTreeMap<StuckClient, Attempts>>>);
 
 #[derive(Debug)]
 struct Attempts {
@@ -52,6 +57,10 @@ struct Attempts {
 impl StuckClients {
     /// Counts a watch whose `start` is no longer in history.
     pub(crate) fn record_watch(&self, record: &Record, start: &str) {
+        self.record_request(record, Cause::Watch, start);
+    }
+
+    pub(super) fn record_request(&self, record: &Record, cause: Cause, detail: &str) {
         if let Some(client) = record.facts(|facts| facts.client.clone()) {
             let user = client
                 .user
@@ -65,7 +74,7 @@ impl StuckClients {
             if !client.library.is_empty() {
                 name += &format!(" ({})", client.library);
             }
-            self.record(Instant::now(), Cause::Watch, &name, start);
+            self.record(Instant::now(), cause, &name, detail);
         }
     }
 
@@ -76,7 +85,8 @@ impl StuckClients {
             client,
             detail,
         };
-        let mut all = lock(&self.0);
+        let mut by_cause = lock(&self.0);
+        let all = by_cause.entry(cause).or_default();
         all.retain(|_, it| now - it.last < PAUSE_MAX);
         if let Some(attempts) = all.get_mut(&key) {
             if now - attempts.last >= ATTEMPT_INTERVAL_MIN {
@@ -95,20 +105,34 @@ impl StuckClients {
     }
 
     pub(crate) fn report(&self, now: Instant) -> Vec<StuckClient> {
-        let all = lock(&self.0);
-        let stuck = all
-            .iter()
-            .filter(|(_, it)| it.count >= ATTEMPTS_MIN && now - it.last < PAUSE_MAX);
-        stuck
-            .map(|(key, _)| key.clone())
-            .take(REPORTED_MAX)
-            .collect()
+        let mut report = Vec::new();
+        for all in lock(&self.0).values() {
+            let stuck = all
+                .iter()
+                .filter(|(_, it)| it.count >= ATTEMPTS_MIN && now - it.last < PAUSE_MAX);
+            report.extend(stuck.take(REPORTED_MAX).map(|(key, _)| key.clone()));
+        }
+        report
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_flood_of_one_cause_hides_no_other() {
+        let (clients, start) = (StuckClients::default(), Instant::now());
+        for attempt in 0..ATTEMPTS_MIN {
+            let now = start + attempt * ATTEMPT_INTERVAL_MIN;
+            for client in 0..2 * TRACKED_MAX {
+                clients.record(now, Cause::Untrusted, &client.to_string(), "");
+            }
+            clients.record(now, Cause::Revoked, "app", "");
+        }
+        assert_eq!(clients.report(start)[REPORTED_MAX].client, "app");
+        assert_eq!(lock(&clients.0)[&Cause::Untrusted].len(), TRACKED_MAX);
+    }
 
     #[test]
     fn only_the_same_failure_over_some_time_is_reported() {

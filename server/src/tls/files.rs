@@ -15,7 +15,9 @@ use super::H2;
 use super::refused::RecordingVerifier;
 use super::server_name::{RestoringVerifier, restoring_suite};
 use crate::config::ClientTls;
-use crate::telemetry::stuck_clients::StuckClients;
+use crate::sync::lock;
+use crate::telemetry::tls_record::TlsRecord;
+use crate::telemetry::trust::Trust;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Audience {
@@ -46,7 +48,7 @@ pub(super) struct Files {
     pub(super) versions: Vec<&'static SupportedProtocolVersion>,
     pub(super) cert: PathBuf,
     pub(super) key: PathBuf,
-    pub(super) refused: Arc<StuckClients>,
+    pub(super) record: Arc<TlsRecord>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -73,7 +75,7 @@ impl Files {
         let host = self.tls.allowed_host.clone().map(NameRule::Host);
         Ok(Some(RecordingVerifier {
             inner: verifier.with_names(host),
-            refused: Arc::clone(&self.refused),
+            record: Arc::clone(&self.record),
         }))
     }
 
@@ -175,6 +177,11 @@ impl Source for Files {
             verifier.map(|it| Arc::new(RestoringVerifier(it)) as _),
         )?;
         self.warn_about_defects(&read.cert, &cert);
+        // Nothing can fail from here on, so these files take effect. The system's CA bundle is left
+        // out, because it may rightly differ between machines.
+        let bundle = self.tls.trusted_ca.as_ref().and(read.trusted_ca.as_ref());
+        let trust = bundle.map(|it| Trust::of(it, read.revoked.as_ref(), Some(&cert)));
+        *lock(&self.record.loaded) = trust;
         Ok(Serving {
             config,
             config_for_hidden_name,

@@ -13,10 +13,10 @@ mod server_name;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_runtime::LogThrottle;
-use quorate_runtime::tls::{Reloader, common_name};
+use quorate_runtime::tls::Reloader;
 use rustls::pki_types::CertificateDer;
 use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -29,7 +29,7 @@ use tracing::{debug, warn};
 
 use crate::config::ClientTls;
 use crate::net::socket::Stream;
-use crate::telemetry::stuck_clients::StuckClients;
+use crate::telemetry::tls_record::TlsRecord;
 pub(crate) use files::Audience;
 use files::Files;
 use refusal::Refusal;
@@ -107,7 +107,7 @@ impl Tls {
                 versions: versions.to_vec(),
                 cert,
                 key,
-                refused: Arc::default(),
+                record: Arc::default(),
             })
         });
         Ok(Self {
@@ -120,8 +120,8 @@ impl Tls {
         self.files.source().tls.asks()
     }
 
-    pub(crate) fn refused_certificates(&self) -> Arc<StuckClients> {
-        Arc::clone(&self.files.source().refused)
+    pub(crate) fn record(&self) -> Arc<TlsRecord> {
+        Arc::clone(&self.files.source().record)
     }
 
     pub(crate) async fn reload_forever(self: Arc<Self>, handles_sighup: bool) {
@@ -205,13 +205,13 @@ impl Tls {
     }
 
     fn user(&self, chain: &[CertificateDer<'_>]) -> Option<CommonName> {
-        let cert = chain
-            .first()
-            .filter(|_| self.files.source().tls.client_cert_auth)?;
-        Some(CommonName(common_name(cert).unwrap_or_default().into()))
+        let files = self.files.source();
+        let name = files.record.on_accepted(Instant::now(), chain.first()?);
+        files.tls.client_cert_auth.then_some(CommonName(name))
     }
 
     fn log_failure(&self, client: IpAddr, refusal: &Refusal) {
+        refusal.record(client, &self.files.source().record.refused);
         let Refusal {
             reason,
             description,

@@ -1,13 +1,17 @@
 //! Explains failed TLS handshakes for the log.
 
 use std::io;
-use std::time::Duration;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use quorate_runtime::tls::{explain, verify_host};
 use rustls::pki_types::CertificateDer;
 use rustls::{AlertDescription, CertificateError, Error};
 
 use super::files::Audience;
+use crate::telemetry::stuck_clients::{Cause, StuckClients};
+
+const NO_CERTIFICATE: &str = "no_certificate";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
@@ -37,7 +41,7 @@ impl Refusal {
         )]
         let (reason, description) = match inner {
             Error::NoCertificatesPresented => (
-                "no_certificate",
+                NO_CERTIFICATE,
                 format!(
                     "the client sent no certificate, but one is required; clients also withhold \
                      one whose CA is not in {ca_flag} or whose key type is unsupported"
@@ -62,6 +66,19 @@ impl Refusal {
         Self {
             reason: Some(reason),
             description,
+        }
+    }
+
+    /// Records a client without a certificate, which the verifier never sees.
+    pub(super) fn record(&self, client: IpAddr, refused: &StuckClients) {
+        if self.reason == Some(NO_CERTIFICATE) {
+            let reason = "it sends none, as many clients do once their CA is no longer trusted";
+            refused.record(
+                Instant::now(),
+                Cause::Untrusted,
+                &client.to_string(),
+                reason,
+            );
         }
     }
 

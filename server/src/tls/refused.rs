@@ -1,5 +1,5 @@
-//! Records the refused certificates that a trusted CA has issued. Anyone can present another one,
-//! so those say nothing about the operator's clients.
+//! Records refused certificates. Only those that a trusted CA has issued prove that one of the
+//! operator's clients is locked out, because anyone can present another.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,12 +10,26 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-use crate::telemetry::stuck_clients::{Cause, StuckClients};
+use crate::telemetry::stuck_clients::Cause;
+use crate::telemetry::tls_record::TlsRecord;
+use crate::telemetry::trust::short_name;
 
 #[derive(Debug)]
 pub(super) struct RecordingVerifier {
     pub(super) inner: Verifier,
-    pub(super) refused: Arc<StuckClients>,
+    pub(super) record: Arc<TlsRecord>,
+}
+
+impl RecordingVerifier {
+    fn record_unknown_issuer(&self, cert: &CertificateDer<'_>) {
+        if let Ok((_, parsed)) = x509_parser::parse_x509_certificate(cert) {
+            let name = format!("{:?}", short_name(parsed.subject()));
+            let reason = format!("its CA {:?} is not trusted", short_name(parsed.issuer()));
+            self.record
+                .refused
+                .record(Instant::now(), Cause::Untrusted, &name, &reason);
+        }
+    }
 }
 
 impl ClientCertVerifier for RecordingVerifier {
@@ -26,8 +40,9 @@ impl ClientCertVerifier for RecordingVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let result = self.inner.verify_client_cert(cert, intermediates, now);
-        if let Err(error) = &result
-            && *error != CertificateError::UnknownIssuer.into()
+        if result.as_ref().err() == Some(&CertificateError::UnknownIssuer.into()) {
+            self.record_unknown_issuer(cert);
+        } else if let Err(error) = &result
             && self.inner.has_issued(cert, intermediates, now)
         {
             let is_revoked = *error == CertificateError::Revoked.into();
@@ -39,7 +54,8 @@ impl ClientCertVerifier for RecordingVerifier {
             let (name, text) = (common_name(cert).unwrap_or_default(), error.to_string());
             // What follows a colon, such as a time, differs at each attempt.
             let reason = explain(&text).split(':').next().unwrap_or_default();
-            self.refused
+            self.record
+                .refused
                 .record(Instant::now(), cause, &format!("{name:?}"), reason);
         }
         result

@@ -99,6 +99,7 @@ pub struct Row {
     pub events: f64,
     pub leases: f64,
     pub refused: f64,
+    pub denied: f64,
     pub mean_ms: Option<f64>,
     pub max_ms: Option<f64>,
     pub watches: u64,
@@ -222,6 +223,7 @@ impl Row {
             events: rate(counts.events),
             leases: rate(counts.leases),
             refused: rate(counts.refused),
+            denied: rate(counts.denied),
             mean_ms: millis(counts.micros / counts.timed.max(1)),
             max_ms: millis(counts.micros_max),
             watches: counts.watches,
@@ -280,6 +282,7 @@ impl Row {
         self.events += other.events;
         self.leases += other.leases;
         self.refused += other.refused;
+        self.denied += other.denied;
         self.watches = self.watches.saturating_add(other.watches);
         self.lag_revisions = self.lag_revisions.max(other.lag_revisions);
         self.stalled_seconds = self.stalled_seconds.max(other.stalled_seconds);

@@ -63,6 +63,8 @@ pub(crate) struct Counts {
     /// Grants and renewals.
     pub(crate) leases: u64,
     pub(crate) refused: u64,
+    /// For their credentials, and not by a limit.
+    pub(crate) denied: u64,
     /// The calls that `micros` covers. Streams and locks have no latency.
     pub(super) timed: u64,
     pub(super) micros: u64,
@@ -115,6 +117,7 @@ impl Counts {
         self.events += other.events;
         self.leases += other.leases;
         self.refused += other.refused;
+        self.denied += other.denied;
         self.timed += other.timed;
         self.micros += other.micros;
         self.micros_max = self.micros_max.max(other.micros_max);
@@ -137,7 +140,10 @@ impl Counts {
 
     /// A rough measure of the work, in bytes.
     pub(super) const fn load(&self) -> u64 {
-        self.received + self.sent + 4096 * (self.calls + self.refused) + 256 * self.events
+        self.received
+            + self.sent
+            + 4096 * (self.calls + self.refused + self.denied)
+            + 256 * self.events
     }
 
     /// The priority of an entry in its set: its load, plus a heuristic for what it holds, so that
@@ -207,7 +213,8 @@ impl Table {
     /// skipped.
     pub(super) fn sample(&mut self, counts: &Counts) -> Option<Counts> {
         let is_fast = counts.micros < FIRST_BUCKET_MICROS << (SLOW_BUCKET - 1);
-        let is_small = is_fast && counts.load() <= SMALL_LOAD_MAX && counts.refused == 0;
+        let is_small =
+            is_fast && counts.load() <= SMALL_LOAD_MAX && counts.refused + counts.denied == 0;
         self.small_requests += u64::from(is_small);
         if !is_small || self.small_requests <= EXACT_REQUESTS_MAX {
             return Some(*counts);

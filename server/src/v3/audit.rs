@@ -43,6 +43,11 @@ pub(super) fn write(
         Running => Outcome::Unknown,
     };
     let (call, log) = (&reporter.call, &reporter.call.api.security_log);
+    if let (Outcome::Denied, Failed { cause, .. }) = (outcome, end) {
+        call.member()
+            .monitoring
+            .on_denied(&call.record, cause.message());
+    }
     let kind = kind(reporter, log.audits_writes() && outcome != Outcome::Denied);
     let describe = |extent| {
         let input = METHOD_DESCRIPTORS[call.method].input();
@@ -96,6 +101,9 @@ pub(super) fn record_stream_error(call: &Call, status: &Status, key: Option<&[u8
     if outcome_of(status) != Outcome::Denied {
         return;
     }
+    call.member()
+        .monitoring
+        .on_denied(&call.record, status.message());
     let user = call.caller.claimed_user(true);
     let describe = |_| {
         let result = json!({"error": shorten(status.message())});

@@ -31,7 +31,7 @@ pub(super) enum Order {
 /// A heading, the value of a row, and the text of a value.
 type Column = (&'static str, fn(&Row) -> f64, fn(f64) -> String);
 
-const COLUMNS: [Column; 13] = [
+const COLUMNS: [Column; 14] = [
     ("CALLS/S", |it| it.calls, rate),
     ("IN/S", |it| it.received_bytes, size),
     ("OUT/S", |it| it.sent_bytes, size),
@@ -45,6 +45,7 @@ const COLUMNS: [Column; 13] = [
     ("LEASES/S", |it| it.leases, rate),
     ("MEMORY", |it| it.memory_bytes as f64, size),
     ("REFUSED/S", |it| it.refused, rate),
+    ("DENIED/S", |it| it.denied, rate),
 ];
 
 /// The order that has no column.
@@ -193,7 +194,7 @@ fn leader_and_errors(cluster: &Cluster) -> Option<String> {
     let (mut leader, mut failed, mut calls) = ("none", 0.0, 0.0);
     for member in &cluster.members {
         if let Some(summary) = &member.summary {
-            failed += summary.failed?;
+            failed += summary.failed? + summary.total.denied;
             calls += summary.total.calls;
             if summary.is_leader {
                 leader = &member.name;

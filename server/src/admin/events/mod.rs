@@ -60,7 +60,10 @@ fn merge<'a>(mut events: Vec<(&'a Event, &'a str)>) -> Vec<(&'a Event, Vec<&'a s
         let key = (event.kind, &event.text);
         let earlier = latest.get(&key).map(|&at| &mut merged[at]);
         // These are about the cluster, though a member that was down learns of them much later.
-        let is_shared = matches!(event.kind, Kind::Election | Kind::Members | Kind::Format);
+        let is_shared = matches!(
+            event.kind,
+            Kind::Election | Kind::Members | Kind::Format | Kind::Restore
+        );
         match earlier {
             Some((_, members)) if is_shared && !members.contains(&member) => {
                 members.push(member);

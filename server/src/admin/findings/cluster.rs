@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_runtime::PeerErrorKind;
 
-use super::finding::{Advice, Finding, Fix};
+use super::finding::{Advice, Finding, Fix, Note};
 use super::series::samples;
 use super::survey::{Member, Report, State, Survey};
 use crate::admin::status::{MemberStatus, PeerLink};
@@ -20,7 +20,7 @@ const CATCH_UP: &str = "if the lag does not shrink, check its disk and its bandw
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let mut findings = identity(survey);
     findings.extend(old_cluster(survey));
-    for report in &survey.reports {
+    for report in survey.reports.iter().filter(|it| !survey.is_removed(it)) {
         let found = member(survey, report)
             .into_iter()
             .chain(peers(survey, report));
@@ -35,6 +35,20 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         findings.extend(survey.leader().map(|_| cluster_format(survey, newest)));
     }
     findings
+}
+
+pub(super) fn notes(survey: &Survey) -> impl Iterator<Item = Note> {
+    let removed = survey.reports.iter().filter(|it| survey.is_removed(it));
+    removed.map(|Report { member, .. }| {
+        let (name, id) = (member.label(), &member.id);
+        let voters = survey.newest_log().map(|it| it.last_voters.join(", "));
+        let message = format!(
+            "the member list is out of date: {name} with the ID {id} was removed or replaced, and \
+             the voters are {}",
+            voters.unwrap_or_default()
+        );
+        Note::new("member", message)
+    })
 }
 
 fn identity(survey: &Survey) -> Vec<Finding> {
@@ -236,7 +250,7 @@ fn unreachable_member(
     let (name, id) = (member.label(), &member.id);
     let cause = format!("{name} does not respond to clients ({error})");
     if let Some(fix) = tls_fix {
-        return Finding::failure("member", cause, Advice::CorrectTls.with(fix));
+        return Finding::failure("member", cause, Fix::for_tls(fix));
     }
     // With several clusters, do not advise a restart: the member may belong to the obsolete one.
     if survey.clusters.len() > 1 {
@@ -249,7 +263,11 @@ fn unreachable_member(
         let fix = format!("restart it; if its data is lost, run `quoratectl member replace {id}`");
         (Advice::RestartOrReplace, fix)
     } else {
-        let fix = "restart it on its data directory, never on an empty one".to_owned();
+        let mut fix = "restart it on its data directory, never on an empty one".to_owned();
+        if survey.newest_log().is_some_and(|it| it.repairing) {
+            fix += ". But if it was removed or replaced, start the current members instead: this \
+                    list is from a corrupt log, which may have lost that change";
+        }
         (Advice::RestartMajority, fix)
     };
     let links = survey.links_to(member);

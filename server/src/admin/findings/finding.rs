@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::survey::Member;
 
+pub(super) const TLS_RUNBOOK: &str = "docs/troubleshooting.md#tls-errors-of-a-client";
+
 /// The discriminants are the values of the metric `quorate_health`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -16,7 +18,7 @@ pub enum Severity {
 }
 
 macro_rules! advice {
-    ($($name:ident => $runbook:literal,)*) => {
+    ($($name:ident => $runbook:expr,)*) => {
         /// The kinds of advice of 0.3.0. [`Remedy`] adds the later ones.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
         #[serde(rename_all = "camelCase")]
@@ -38,7 +40,7 @@ macro_rules! advice {
 
 advice! {
     CorrectEndpoints => "docs/quoratectl.md#connecting",
-    CorrectTls => "docs/incidents.md#an-expired-certificate",
+    CorrectTls => TLS_RUNBOOK,
     StartInitialMembers => "docs/troubleshooting.md#members-do-not-connect",
     StartOrRemove => "docs/membership.md",
     RestartOrReplace => "docs/incidents.md#a-lost-member",
@@ -99,6 +101,19 @@ pub struct Fix {
     pub fix: String,
     pub advice: Remedy,
     pub runbook: &'static str,
+}
+
+impl Fix {
+    /// The fix for a failed handshake. `advice` is that of a [`quorate_client::TlsFault`], which
+    /// has no other field for the cause.
+    #[must_use]
+    pub fn for_tls(advice: &str) -> Self {
+        let mut fix = Advice::CorrectTls.with(advice);
+        if advice.contains("expired") {
+            fix.runbook = Advice::ReplaceCertificate.runbook();
+        }
+        fix
+    }
 }
 
 #[derive(Debug, Serialize)]

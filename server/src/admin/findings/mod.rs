@@ -14,6 +14,7 @@ mod bottleneck;
 mod clients;
 mod cluster;
 mod crashes;
+mod deployment;
 mod finding;
 mod limits;
 mod recovery;
@@ -25,6 +26,7 @@ mod signals;
 mod survey;
 mod text;
 mod tolerance;
+mod trust;
 
 use std::cmp::Reverse;
 
@@ -36,6 +38,7 @@ pub use signals::alert_rules;
 pub(crate) use signals::counters;
 pub use survey::{Member, Report, State, Survey};
 pub use tolerance::{Tolerance, tolerance};
+pub use trust::own_tls_files;
 
 /// All findings, the most severe first.
 #[must_use]
@@ -50,6 +53,7 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
     findings.extend(access::check(survey));
     findings.extend(limits::check(survey));
     findings.extend(settings::check(survey));
+    findings.extend(trust::check(survey));
     findings.extend(restart::check(survey));
     findings.extend(clients::check(survey));
     findings.extend(crashes::check(survey));
@@ -77,5 +81,8 @@ pub fn notes(survey: &Survey, findings: &[Finding]) -> Vec<Note> {
     notes.extend(crashes::notes(survey));
     notes.extend(limits::notes(survey));
     notes.extend(settings::notes(survey));
+    notes.extend(trust::notes(survey));
+    notes.extend(deployment::notes(survey));
+    notes.extend(cluster::notes(survey));
     notes
 }

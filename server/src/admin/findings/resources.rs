@@ -3,8 +3,9 @@
 use super::finding::{Advice, Finding};
 use super::series::{increases, samples};
 use super::survey::{Report, State, Survey};
-use super::text::{bytes, counted};
+use super::text::{bytes, counted, time_left};
 use crate::admin::status::MemberStatus;
+use crate::telemetry::certificates::Validity;
 
 /// A disk with less free space counts as full. The member itself notices only when it has used up
 /// its preallocated WAL segment.
@@ -18,9 +19,6 @@ const FSYNC_SECONDS_MAX: f64 = 0.064;
 /// The fewest slow fsyncs that cause a warning. On a member that has just started, one outlier
 /// would otherwise decide the percentile.
 const SLOW_FSYNCS_MIN: u64 = 5;
-
-const CERTIFICATE_WARNING_DAYS: u64 = 30;
-const DAY_SECONDS: u64 = 24 * 3600;
 
 pub(super) fn check(survey: &Survey, report: &Report) -> Vec<Finding> {
     let State::Running {
@@ -148,15 +146,21 @@ fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
     let check_expiry = |(flag, expiry): (&str, u64)| {
         let fix = "replace the file; the member reloads it without a restart";
         let fix = Advice::ReplaceCertificate.with(fix);
-        let Some(days) = expiry.checked_sub(now).map(|left| left / DAY_SECONDS) else {
+        let Some(left) = expiry.checked_sub(now) else {
             return Finding::failure(
                 "certificate",
                 format!("--{flag} of {name} has expired"),
                 fix,
             );
         };
-        let message = format!("--{flag} of {name} expires in {}", counted(days, "day"));
-        if days < CERTIFICATE_WARNING_DAYS {
+        let message = format!("--{flag} of {name} expires in {}", time_left(left));
+        // 0.5.0 and earlier do not report the lifetime.
+        let mut lifetimes = samples(metrics, "quorate_certificate_lifetime_seconds");
+        let lifetime = lifetimes
+            .find(|&(it, _)| it == flag)
+            .map_or(u64::MAX, |(_, it)| it);
+        let validity = Validity { expiry, lifetime };
+        if validity.ends_soon(now) {
             Finding::warning("certificate", message, fix)
         } else {
             Finding::ok("certificate", message)
@@ -176,6 +180,8 @@ fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
 mod tests {
     use super::super::finding::Severity;
     use super::*;
+
+    const DAY_SECONDS: u64 = 24 * 3600;
 
     #[test]
     fn the_disk_threshold_scales_with_the_disk() {

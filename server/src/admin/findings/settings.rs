@@ -93,7 +93,10 @@ pub fn advertised_urls(survey: &Survey, members: &[Member]) -> Vec<Finding> {
 }
 
 /// Lists the values of a setting with their members, if there are several.
-fn difference(survey: &Survey, value: impl Fn(&MemberStatus) -> Option<String>) -> Option<String> {
+pub(super) fn difference(
+    survey: &Survey,
+    value: impl Fn(&MemberStatus) -> Option<String>,
+) -> Option<String> {
     let mut by_value = BTreeMap::<_, Vec<_>>::new();
     for (member, status) in survey.running() {
         if let Some(value) = value(status) {

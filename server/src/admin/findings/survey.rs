@@ -138,13 +138,28 @@ impl Survey {
         links.iter().find(|link| link.id == member.id)
     }
 
+    /// The status of the running member with the most up-to-date log.
+    pub(super) fn newest_log(&self) -> Option<&MemberStatus> {
+        let statuses = self.running().map(|(_, status)| status);
+        statuses.max_by_key(|status| (status.last_term, status.last_index))
+    }
+
+    /// Whether a silent member is listed only because the list is from an old checkpoint, as it may
+    /// be after a restart without a leader.
+    pub(super) fn is_removed(&self, report: &Report) -> bool {
+        let members = self.newest_log().map(|it| &it.last_members);
+        matches!(report.state, State::Unreachable { .. } | State::Unstarted)
+            && members.is_some_and(|it| !it.is_empty() && !it.contains(&report.member.id))
+            && self.clusters.len() <= 1
+            && self.leader().is_none()
+    }
+
     /// Whether a majority of the voters is running and may vote. A leader proves that, even if the
     /// others do not respond to this client.
     pub(super) fn has_majority(&self) -> bool {
         // After a crash, a member lists the members of its last checkpoint, which may be outdated.
         // Take the voters from the most up-to-date log instead, if a member reports them.
-        let statuses = self.running().map(|(_, status)| status);
-        let newest = statuses.max_by_key(|status| (status.last_term, status.last_index));
+        let newest = self.newest_log();
         let voters: Vec<&String> = match newest.map(|status| &status.last_voters[..]) {
             None | Some([]) => {
                 let members = self.reports.iter().map(|report| &report.member);

@@ -20,6 +20,13 @@ pub(super) fn duration(seconds: u64) -> String {
     }
 }
 
+pub(super) fn time_left(seconds: u64) -> String {
+    match seconds / (24 * 3600) {
+        0 => duration(seconds),
+        days => counted(days, "day"),
+    }
+}
+
 pub(super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

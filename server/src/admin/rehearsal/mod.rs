@@ -2,6 +2,7 @@
 //! checks. The peer transport does the same for its connections.
 
 mod client_urls;
+mod peer_ports;
 mod restart;
 
 use std::pin::pin;
@@ -26,6 +27,7 @@ const FREE_CONNECTIONS_MIN: usize = 64;
 
 /// Runs until the member stops.
 pub(crate) async fn run(member: Arc<Member>, budget: Arc<Budget>, settings: Settings) {
+    tokio::spawn(peer_ports::run(Arc::clone(&member)));
     let mut shutdown = pin!(stopping(&member.node));
     let Ok(mut rehearsal) = spawn_blocking(move || Rehearsal::new(settings)).await else {
         return;

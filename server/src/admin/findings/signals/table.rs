@@ -435,9 +435,14 @@ pub(super) const SIGNALS: &[Signal] = &[
         description: "This is the 99th percentile. Check the fsync latency, and the slow requests \
             in the member's log.",
     },
+    // With `unless`, these two also cover older members, which do not export the lifetime.
     Signal {
         alert: "QuorateCertificateExpiresSoon",
-        condition: Covered("quorate_certificate_expiry_seconds - time() < 14 * 86400"),
+        condition: Covered(
+            "quorate_certificate_expiry_seconds - time() < 14 * 86400 unless \
+                quorate_certificate_expiry_seconds - time() > \
+                quorate_certificate_lifetime_seconds / 5",
+        ),
         delay: Some("5m"),
         level: Warning,
         check: "certificate",
@@ -447,7 +452,11 @@ pub(super) const SIGNALS: &[Signal] = &[
     },
     Signal {
         alert: "QuorateCertificateExpires",
-        condition: Covered("quorate_certificate_expiry_seconds - time() < 2 * 86400"),
+        condition: Covered(
+            "quorate_certificate_expiry_seconds - time() < 2 * 86400 unless \
+                quorate_certificate_expiry_seconds - time() > \
+                quorate_certificate_lifetime_seconds / 10",
+        ),
         delay: Some("5m"),
         level: Critical,
         check: "certificate",

@@ -1,0 +1,49 @@
+//! Notes on a deployment that works now, but would make a later failure worse.
+
+use super::finding::Note;
+use super::survey::{Member, Survey};
+
+pub(super) fn notes(survey: &Survey) -> Vec<Note> {
+    let mut notes = Vec::from_iter(tmpfs(survey));
+    notes.extend(short_history(survey));
+    notes.extend(
+        survey
+            .reports
+            .iter()
+            .filter_map(|it| blocked_tcp(survey, &it.member)),
+    );
+    notes
+}
+
+fn tmpfs(survey: &Survey) -> Option<Note> {
+    let volatile = survey.running().filter(|(_, status)| status.on_tmpfs);
+    let names = Vec::from_iter(volatile.map(|(member, _)| member.label()));
+    let message = format!(
+        "the data or the log of {} is on tmpfs, so a reboot erases it; put --data-dir and \
+         --wal-dir on a disk",
+        names.join(", ")
+    );
+    (!names.is_empty()).then(|| Note::new("disk", message))
+}
+
+fn short_history(survey: &Survey) -> Option<Note> {
+    let (seconds, limit) = survey.leader()?.status()?.short_history.as_ref()?;
+    let message = format!(
+        "history reaches back less than {seconds} s, so a watch that reconnects may have to start \
+         over, and `undo` comes too late; changes were dropped by a purge or {limit}"
+    );
+    Some(Note::new("history", message))
+}
+
+fn blocked_tcp(survey: &Survey, target: &Member) -> Option<Note> {
+    let mut links = survey.links_to(target);
+    links.retain(|(_, link)| link.tcp_blocked);
+    let sources = Vec::from_iter(links.iter().map(|(member, _)| member.label()));
+    let message = format!(
+        "{} cannot reach the peer port of {} over TCP, so its crash would be noticed only after \
+         the election timeout; allow TCP there as well as UDP",
+        sources.join(", "),
+        target.label()
+    );
+    (!sources.is_empty()).then(|| Note::new("peers", message))
+}
