@@ -16,7 +16,7 @@ use quinn::{
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
-use tracing::debug;
+use tracing::{debug, info};
 
 use super::dial::close;
 use super::hello::{self, Hello, Role};
@@ -281,12 +281,26 @@ pub(super) async fn reload_tls_loop(network: Arc<Network>, endpoints: Vec<Endpoi
         ticks.tick().await;
         let reading = Arc::clone(&network);
         let refreshed = spawn_blocking(move || reading.credentials.refresh()).await;
-        let Ok(Some(configs)) = refreshed else {
-            continue;
-        };
-        for endpoint in &endpoints {
-            let config = server_config(Arc::clone(&configs.server), &network.limits);
-            endpoint.set_server_config(Some(config));
+        if let Ok(Some(configs)) = refreshed {
+            for endpoint in &endpoints {
+                let config = server_config(Arc::clone(&configs.server), &network.limits);
+                endpoint.set_server_config(Some(config));
+            }
+        }
+        // Also without a change, because a handshake may have been under way during the last one.
+        close_revoked(&network);
+    }
+}
+
+fn close_revoked(network: &Network) {
+    for peer in network.all_peers() {
+        let links = Vec::from_iter(peer.slots().links().cloned());
+        for link in links {
+            if network.credentials.is_revoked(&link.connection) {
+                info!(peer = %peer.name, "closing a peer connection: its certificate is revoked");
+                let failure = Failure::refused(Reason::Tls, "the certificate is revoked");
+                close(&link.connection, &failure);
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quorate_tls::{AnyServer, NameRule, PemFile, Reloader, Source, Verifier, provider};
 use rustls::client::Resumption;
-use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::server::NoServerSessionStorage;
 use rustls::version::TLS13;
 
@@ -73,6 +73,13 @@ impl Credentials {
         (Arc::new(config), PLACEHOLDER_NAME)
     }
 
+    pub(super) fn is_revoked(&self, connection: &quinn::Connection) -> bool {
+        let identity = connection.peer_identity();
+        let chain = identity.and_then(|it| it.downcast::<Vec<CertificateDer<'_>>>().ok());
+        let checkable = self.configs().verifying.zip(chain);
+        checkable.is_some_and(|((_, verifier), chain)| verifier.has_revoked(&chain))
+    }
+
     pub(super) fn are_files(&self) -> bool {
         self.0.source().0 != PeerTls::SelfMade
     }
@@ -131,7 +138,7 @@ impl Source for Certificates {
                 Some((cert, key)) => Some((PemFile::read(cert)?, PemFile::read(key)?)),
                 None => None,
             },
-            crl: options.crl.as_deref().map(PemFile::read).transpose()?,
+            crl: PemFile::read_crl(options.crl.as_deref(), trusted_ca.as_deref())?,
             requires_certificate: *client_cert_auth
                 || trusted_ca.is_some()
                 || options.crl.is_some()

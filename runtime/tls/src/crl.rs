@@ -62,6 +62,10 @@ impl Crls {
         Ok(())
     }
 
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn check(
         &self,
         cert: &X509Certificate<'_>,
@@ -95,7 +99,7 @@ impl Crls {
         Ok(())
     }
 
-    /// Whether a certificate in the trusted file is revoked. Its issuer may be unknown. A
+    /// Whether a pinned or already verified certificate is revoked. Its issuer may be unknown. A
     /// self-signed certificate has no CA that could publish a list for it, so it is revoked if any
     /// list has its serial number.
     pub(super) fn is_trusted_cert_revoked(&self, cert: &X509Certificate<'_>) -> bool {

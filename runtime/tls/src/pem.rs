@@ -57,6 +57,19 @@ impl PemFile {
         Self::read(path.or_else(system).ok_or_else(none)?)
     }
 
+    /// Reads the revocation lists at `path`. Without one, they are in `NAME.revoked.crl` beside the
+    /// CA file `NAME.crt`, once that exists. So the first revocation needs no restart.
+    ///
+    /// # Errors
+    ///
+    /// The file cannot be read.
+    #[doc(hidden)]
+    pub fn read_crl(path: Option<&Path>, ca: Option<&Path>) -> Result<Option<Self>, String> {
+        let beside = ca.map(|it| it.with_extension("revoked.crl"));
+        let path = path.or_else(|| beside.as_deref().filter(|it| it.exists()));
+        path.map(Self::read).transpose()
+    }
+
     /// Parses the file's certificates.
     ///
     /// # Errors

@@ -117,6 +117,25 @@ impl Verifier {
         self.pinned.iter().any(|it| it == cert) || parse(cert).and_then(find).is_ok()
     }
 
+    /// Whether the chain of an open connection has been revoked since its handshake. Expiry alone,
+    /// or the removal of its CA, ends no connection.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some((cert, intermediates)) = chain.split_first() else {
+            return false;
+        };
+        let is_listed = |der: &CertificateDer<'_>| {
+            parse(der).is_ok_and(|it| self.crls.is_trusted_cert_revoked(&it))
+        };
+        // A listed intermediate may be one that the path does not need.
+        let is_valid = |role| (self.verify(cert, intermediates, role, UnixTime::now())).is_ok();
+        !self.crls.is_empty()
+            && chain.iter().any(is_listed)
+            && !is_valid(Role::Client)
+            && !is_valid(Role::Server)
+    }
+
     fn verify(
         &self,
         cert: &CertificateDer<'_>,

@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -11,13 +11,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either};
 use http::header::ALT_SVC;
 use http::{HeaderValue, Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
@@ -32,6 +33,7 @@ use super::outgoing::Outgoing;
 use super::quirks::lenient::LenientStream;
 use super::reply::{self, Reply};
 use super::streaming::Streamed;
+use super::wake_filter::filtered;
 use super::websocket::{Messages, Upgrade};
 use crate::admission::{Charge, lock};
 use crate::config::Http2Options;
@@ -172,11 +174,18 @@ async fn serve_tls(
         return Ok(());
     };
     session.on_tls(secured.name);
-    if secured.is_http_2 {
-        http2::serve(secured.stream, session).await
+    let (_, state) = secured.stream.get_ref();
+    let revoked = session.revocation_of(state.peer_certificates().map(<[_]>::to_vec));
+    let serve = if secured.is_http_2 {
+        Either::Left(http2::serve(secured.stream, session))
     } else {
         charge.resize(CONNECTION_BYTES + TLS_BYTES);
-        serve_http1(secured.stream, session).await
+        Either::Right(serve_http1(secured.stream, session))
+    };
+    tokio::select! {
+        biased;
+        () = revoked => Err("the client's certificate is revoked".into()),
+        served = Box::pin(serve) => served,
     }
 }
 
@@ -228,6 +237,23 @@ impl<H: Handler> Session<H> {
         let tls = self.service.tls.as_ref().and_then(|it| it.get());
         self.is_certified = tls.is_some_and(|it| it.requires_certificate());
         (self.speaks_tls, self.name) = (true, name);
+    }
+
+    /// Waits until the client's certificates are revoked. The connection must then close.
+    pub(super) fn revocation_of(
+        &self,
+        chain: Option<Vec<CertificateDer<'static>>>,
+    ) -> BoxFuture<'static, ()> {
+        let tls = self.service.tls.as_ref().and_then(|it| it.get()).cloned();
+        let Some((tls, chain)) = tls.zip(chain) else {
+            return Box::pin(pending());
+        };
+        let bytes = chain.iter().map(|it| it.len()).sum();
+        let charge = self.connection.record().charge(bytes);
+        Box::pin(async move {
+            filtered(tls.revocation_of(&chain)).await;
+            drop(charge);
+        })
     }
 
     /// Awaits `future`, or returns `None` if it is still pending shortly after shutdown begins.

@@ -64,6 +64,7 @@ pub(super) struct Serving {
     /// For a client whose invalid server name is hidden from rustls. See `super::server_name`.
     pub(super) config_for_hidden_name: Arc<ServerConfig>,
     pub(super) cert: CertificateDer<'static>,
+    pub(super) verifier: Option<Arc<RecordingVerifier>>,
 }
 
 impl Files {
@@ -159,22 +160,21 @@ impl Source for Files {
             cert: PemFile::read(&self.cert)?,
             key: PemFile::read(&self.key)?,
             trusted_ca: self.tls.asks().then(trusted_ca).transpose()?,
-            revoked: revoked.map(PemFile::read).transpose()?,
+            revoked: PemFile::read_crl(revoked, self.tls.trusted_ca.as_deref())?,
         })
     }
 
     fn make(&self, read: &Read) -> Result<Serving, String> {
         let certs = read.cert.certificates()?;
         let cert = certs[0].clone();
-        let verifier = self
-            .verifier(read)?
-            .map(|it| Arc::new(it) as Arc<dyn ClientCertVerifier>);
+        let verifier = self.verifier(read)?.map(Arc::new);
+        let dynamic = verifier.clone().map(|it| it as Arc<dyn ClientCertVerifier>);
         let suites = &self.tls.cipher_suites;
-        let config = self.config(read, suites.clone(), verifier.clone())?;
+        let config = self.config(read, suites.clone(), dynamic.clone())?;
         let config_for_hidden_name = self.config(
             read,
             suites.iter().filter_map(restoring_suite).collect(),
-            verifier.map(|it| Arc::new(RestoringVerifier(it)) as _),
+            dynamic.map(|it| Arc::new(RestoringVerifier(it)) as _),
         )?;
         self.warn_about_defects(&read.cert, &cert);
         // Nothing can fail from here on, so these files take effect. The system's CA bundle is left
@@ -186,6 +186,7 @@ impl Source for Files {
             config,
             config_for_hidden_name,
             cert,
+            verifier,
         })
     }
 }

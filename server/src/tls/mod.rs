@@ -1,7 +1,8 @@
 //! TLS for TCP and HTTP/3 listeners, with certificate reloading.
 //!
-//! Reloaded files apply to new connections only. Session resumption is disabled when client
-//! certificates are required, so that every connection is checked for expiry and revocation.
+//! Reloaded files apply to new connections, and end the open ones whose certificate they revoke.
+//! Session resumption is disabled when client certificates are required, so that every connection
+//! is checked for expiry and revocation.
 
 mod files;
 mod quic;
@@ -21,7 +22,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Semaphore, SetOnce};
+use tokio::sync::{Notify, Semaphore, SetOnce};
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::server::{StartHandshake, TlsStream};
@@ -61,6 +62,7 @@ pub struct CommonName(pub Arc<str>);
 #[derive(Debug)]
 pub struct Tls {
     files: Reloader<Files>,
+    reloaded: Notify,
     throttle: LogThrottle<(IpAddr, String)>,
 }
 
@@ -112,6 +114,7 @@ impl Tls {
         });
         Ok(Self {
             files: files.map_err(|error| TlsError(format!("{} TLS: {error}", audience.name())))?,
+            reloaded: Notify::new(),
             throttle: LogThrottle::default(),
         })
     }
@@ -143,7 +146,21 @@ impl Tls {
             }
             let tls = Arc::clone(&self);
             // The panic hook has already reported any panic.
-            let _ = spawn_blocking(move || tls.files.refresh()).await;
+            if let Ok(Some(_)) = spawn_blocking(move || tls.files.refresh()).await {
+                self.reloaded.notify_waiters();
+            }
+        }
+    }
+
+    /// Waits until the chain that a connected client has presented is revoked.
+    pub(crate) async fn revocation_of(&self, chain: &[CertificateDer<'_>]) {
+        loop {
+            let reloaded = self.reloaded.notified();
+            let verifier = self.files.current().verifier.clone();
+            if verifier.is_some_and(|it| it.inner.has_revoked(chain)) {
+                return;
+            }
+            reloaded.await;
         }
     }
 

@@ -137,8 +137,14 @@ async fn accept(
                 drop(handshake);
                 handle.record().set_multiplexed();
                 session.on_tls(name);
-                if let Err(error) = connection(quic, &Arc::new(session)).await {
-                    debug!(%error, "HTTP/3 connection ended");
+                let chain = quic.peer_identity().and_then(|it| it.downcast().ok());
+                let revoked = session.revocation_of(chain.map(|it| *it));
+                let session = Arc::new(session);
+                tokio::select! {
+                    () = revoked => debug!("the client's certificate is revoked"),
+                    served = connection(quic, &session) => if let Err(error) = served {
+                        debug!(%error, "HTTP/3 connection ended");
+                    },
                 }
             };
             handle.run(CONNECTION_BYTES, serve).await;
