@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
 """Lints the code of docs/recipes.md, runs it under faults, and checks its promises.
 
-Needs tc, go with etcd's client 3.5 in GOPATH, python-etcd3, ruff and mypy.
+It also runs the Node.js program of docs/clients.md. Needs tc, go with etcd's client 3.5 in GOPATH,
+node with etcd3 in NODE_PATH, python-etcd3, ruff and mypy.
 
-The programs `main` in testdata/ use all recipes below /LANGUAGE/, and print JSON arrays:
+The programs `main` in testdata/ use all recipes below /app/LANGUAGE/, and print JSON arrays:
 
 | First field | When | Further fields |
 |---|---|---|
-| config | /config/ has changed | Its keys |
+| config | /app/config/ has changed | Its keys |
 | counted | One of two lock holders adds 1 | New value, old version, result of commit, token |
 | elected | One of two candidates leads | Its token |
 | ended | That leader learns that its term may be over | Its token |
@@ -28,7 +29,6 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 from launcher import (
-    Cluster,
     Member,
     Process,
     argument_parser,
@@ -40,14 +40,16 @@ from launcher import (
     run,
     run_cases,
 )
+from production import ADDRESSES, HOST_NAMES, ProductionCluster, add_hosts
 
 HERE = Path(__file__).resolve().parent
+DOCS = HERE.parents[3] / "docs"
 LEASE_SECONDS = 30
 
 
 def extract(language, separator):
     """Returns the first program, and the recipes."""
-    page = (HERE / "../../../../docs/recipes.md").read_text()
+    page = (DOCS / "recipes.md").read_text()
     first, *rest = re.findall(rf"(?s)```{language}\n(.*?)```", page)
     return first, separator.join(rest)
 
@@ -82,9 +84,9 @@ def python_commands():
 
 class Program(Process):
     def __init__(self, language, command, cluster):
-        self.prefix, self.cluster = f"/{language}/", cluster
+        self.prefix, self.cluster = f"/app/{language}/", cluster
         cluster.call("kv/put", key=b64(self.prefix + "counter"), value=b64("0"))
-        super().__init__(*command, *cluster.endpoints.replace("http://", "").split(","))
+        super().__init__(*command)
 
     def reports(self, kind):
         lines = re.findall(rf'(?m)^\["{kind}".*\n', self.output())
@@ -103,7 +105,7 @@ class Program(Process):
             self.await_reports(kind, len(self.reports(kind)) + 3)
 
     def check_reports(self):
-        pairs = [(it["/config/a"], it["/config/b"]) for [it] in self.reports("config")]
+        pairs = [(it["/app/config/a"], it["/app/config/b"]) for [it] in self.reports("config")]
         equal(pairs, sorted((a, a) for a, _ in pairs))
         # A holder whose lease has ended is refused. It may report after its successor.
         counts = sorted(it for it in self.reports("counted") if it[2])
@@ -119,9 +121,9 @@ class Program(Process):
 
 def configure(cluster, version):
     """Sets two keys to the version, and replaces a third, in one transaction."""
-    config = {f"/config/{key}": f"{version:02}" for key in ("a", "b", version)}
+    config = {f"/app/config/{key}": f"{version:02}" for key in ("a", "b", version)}
     ops = [{"request_put": {"key": b64(key), "value": b64(config[key])}} for key in config]
-    ops.append({"request_delete_range": {"key": b64(f"/config/{version - 1}")}})
+    ops.append({"request_delete_range": {"key": b64(f"/app/config/{version - 1}")}})
     return config, cluster.call("kv/txn", success=ops)["header"]["revision"]
 
 
@@ -137,35 +139,54 @@ def signal_all(processes, how):
         process.child.send_signal(how)
 
 
+def check_progress(cluster, prefix, go, python):
+    """Checks that all recipes make progress. `prefix` is a command that sets their variables."""
+    config, _ = configure(cluster, 0)
+    for language, commands in ("go", go), ("python", python):
+        with Program(language, [*prefix, *commands["main"]], cluster) as program:
+            program.await_progress(config)
+            program.await_reports("elected", 1)
+            program.until("a service", lambda it=program: it.lease("service"))
+
+
 def the_first_programs_print_the_greeting(server, go, python):
-    with Member(server, url="http://127.0.0.1:2379") as member:
+    [script] = re.findall(r"(?s)```js\n(.*?)```", (DOCS / "clients.md").read_text())
+    for hosts in ADDRESSES, HOST_NAMES:
+        with ProductionCluster(server, hosts) as cluster:
+            for command in ["node", "--eval", script], go["first"], python["first"]:
+                equal(run(*cluster.as_app, *command).stdout, "hello\n")
+
+
+def a_local_member_needs_no_certificate(server, go, python):
+    with Member(server, url="http://localhost:2379") as member:
         member.wait_ready()
+        prefix = ["env", "ETCDCTL_ENDPOINTS=127.0.0.1:2379"]
         for commands in go, python:
-            equal(run(*commands["first"]).stdout, "hello\n")
+            equal(run(*prefix, *commands["first"]).stdout, "hello\n")
+        check_progress(member, ["env", "ETCDCTL_ENDPOINTS=[::1]:1,[::1]:2379"], go, python)
 
 
-def python_reaches_one_of_several_addresses_with_tls(server, _go, python):
-    directory = new_directory() / "cluster"
-    run(Path(server).with_name("quoratectl"), "init", directory, "a=127.0.0.12")
-    command = "env", "-C", directory / "a", Path(server).resolve(), "--config-file=quorate.yaml"
-    with Process(*command):
-        done = run(*python["tls"], directory / "root", "127.0.0.11:2379", "127.0.0.12:2379")
-        equal(done.stdout, "True\n")
+def host_names_work_while_one_is_unknown_and_one_is_down(server, go, python):
+    with ProductionCluster(server, HOST_NAMES) as cluster:
+        cluster.members[0].stop()
+        cluster.members[1].wait_ready()
+        endpoints = f"ETCDCTL_ENDPOINTS=https://gone.test:2379,{cluster.endpoints}"
+        check_progress(cluster, [*cluster.as_app, "env", endpoints], go, python)
 
 
 def a_burst_of_jobs_passes_a_slow_link_and_drains_at_a_full_quota(server, go, python):
     for commands in go, python:
-        with Cluster(server, 1, ["--quota-backend-bytes=16MiB"]) as cluster:
-            store_and_drain(cluster.leader(), commands["backlog"])
+        with ProductionCluster(server, HOST_NAMES[:1], ["--quota-backend-bytes=16MiB"]) as cluster:
+            store_and_drain(cluster, commands["backlog"])
 
 
-def store_and_drain(member, command):
+def store_and_drain(cluster, command):
     def count_jobs():
-        keys = {"key": b64("/queue/"), "range_end": b64("/queue0")}
-        return int(member.call("kv/range", **keys, count_only=True).get("count", 0))
+        keys = {"key": b64("/app/queue/"), "range_end": b64("/app/queue0")}
+        return int(cluster.call("kv/range", **keys, count_only=True).get("count", 0))
 
     run(*"tc qdisc add dev lo root tbf rate 4mbit burst 128kb latency 100ms".split())
-    with Process(*command, member.url.removeprefix("http://")) as program:
+    with Process(*cluster.as_app, *command) as program:
         try:
             program.until("the burst", lambda: "stored" in program.output(), 120)
             [link] = json.loads(run(*"tc -json -statistics qdisc show dev lo".split()).stdout)
@@ -173,26 +194,25 @@ def store_and_drain(member, command):
             run(*"tc qdisc del dev lo root".split())
         assert link["bytes"] < 20_000_000, f"most jobs were sent twice: {link}"
         equal(count_jobs(), 200)
-        fill_quota(member)
+        fill_quota(cluster)
         program.child.stdin.write(b"\n")
         program.until("three deleted jobs", lambda: count_jobs() <= 197)
 
 
-def fill_quota(member):
-    quoratectl = Path(member.command[0]).with_name("quoratectl")
+def fill_quota(cluster):
     for number in range(16):
-        put = quoratectl, "--endpoints", member.url, "put", f"/filler/{number}"
+        put = *cluster.as_app, cluster.quoratectl, "put", f"/app/filler/{number}"
         if "space exceeded" in run(*put, input="x" * 1_000_000, succeeds=None).stderr:
             return
     raise AssertionError("the quota has refused no put")
 
 
 def the_recipes_keep_their_promises(server, go, python):
-    with Cluster(server) as cluster:
+    with ProductionCluster(server) as cluster:
         config, _ = configure(cluster, 0)
         with (
-            Program("go", go["main"], cluster) as one,
-            Program("python", python["main"], cluster) as other,
+            Program("go", [*cluster.as_app, *go["main"]], cluster) as one,
+            Program("python", [*cluster.as_app, *python["main"]], cluster) as other,
         ):
             programs = [one, other]
             for program in programs:
@@ -280,9 +300,11 @@ def cut_off_clients(cluster, programs):
 if __name__ == "__main__":
     options = argument_parser(__doc__).parse_args()
     enter_namespaces()
+    add_hosts()
     cases = [
         the_first_programs_print_the_greeting,
-        python_reaches_one_of_several_addresses_with_tls,
+        a_local_member_needs_no_certificate,
+        host_names_work_while_one_is_unknown_and_one_is_down,
         a_burst_of_jobs_passes_a_slow_link_and_drains_at_a_full_quota,
         the_recipes_keep_their_promises,
     ]

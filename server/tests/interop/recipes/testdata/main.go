@@ -1,5 +1,5 @@
-// Runs all Go recipes at once, as `main ENDPOINT...`. ../recipes.py describes the output, and
-// supplies the package `recipes`.
+// Runs all Go recipes at once. ../recipes.py describes the output, and supplies the package
+// `recipes`.
 package main
 
 import (
@@ -52,14 +52,14 @@ func must[T any](result T, err error) T {
 }
 
 func main() {
-	ctx, store := context.Background(), must(recipes.Connect(os.Args[1:]...))
+	ctx, store := context.Background(), must(recipes.Connect())
 	store.KV = v3.NewKVFromKVClient(&lossy{KVClient: v3.RetryKVClient(store.Client)}, store.Client)
 	count := func(_ context.Context, token int64) error {
-		counter := must(store.Get(ctx, "/go/counter")).Kvs[0]
+		counter := must(store.Get(ctx, "/app/go/counter")).Kvs[0]
 		next := must(strconv.Atoi(string(counter.Value))) + 1
 		time.Sleep(50 * time.Millisecond)
-		put := v3.OpPut("/go/counter", strconv.Itoa(next))
-		isApplied := must(store.Commit(ctx, recipes.Holds("/go/lock", token), put))
+		put := v3.OpPut("/app/go/counter", strconv.Itoa(next))
+		isApplied := must(store.Commit(ctx, recipes.Holds("/app/go/lock", token), put))
 		report("counted", next, counter.Version, isApplied, token)
 		return nil
 	}
@@ -67,26 +67,26 @@ func main() {
 		report("elected", token)
 		<-term.Done()
 		report("ended", token)
-		put := v3.OpPut("/go/stale", "")
-		report("deposed", must(store.Commit(ctx, recipes.Holds("/go/leader", token), put)))
+		put := v3.OpPut("/app/go/stale", "")
+		report("deposed", must(store.Commit(ctx, recipes.Holds("/app/go/leader", token), put)))
 		return nil
 	}
 	// It ignores the end of its term, so that only the guard stops it.
 	consume := func(_ context.Context, token int64) error {
 		handle := func(job string) error { report("job", job, token); return nil }
-		return store.Consume(ctx, "/go/queue/", recipes.Holds("/go/consumer", token), handle)
+		return store.Consume(ctx, "/app/go/queue/", recipes.Holds("/app/go/consumer", token), handle)
 	}
 	for _, name := range []string{"a", "b"} {
 		name := name
-		go func() { log.Panic(store.Campaign(ctx, "/go/leader", name, lead)) }()
-		go func() { log.Panic(store.Campaign(ctx, "/go/consumer", name, consume)) }()
-		go func() { log.Panic(store.Campaign(ctx, "/go/lock", name, count)) }()
+		go func() { log.Panic(store.Campaign(ctx, "/app/go/leader", name, lead)) }()
+		go func() { log.Panic(store.Campaign(ctx, "/app/go/consumer", name, consume)) }()
+		go func() { log.Panic(store.Campaign(ctx, "/app/go/lock", name, count)) }()
 	}
 	show := func(values map[string]string) { report("config", values) }
-	go func() { log.Panic(store.Follow(ctx, "/config/", show)) }()
-	go func() { log.Panic(store.Register(ctx, "/go/service", "10.0.0.1:80")) }()
+	go func() { log.Panic(store.Follow(ctx, "/app/config/", show)) }()
+	go func() { log.Panic(store.Register(ctx, "/app/go/service", "10.0.0.1:80")) }()
 	for job := 0; ; job++ {
-		must(0, store.Enqueue(ctx, "/go/queue/", strconv.Itoa(-job), strconv.Itoa(job)))
+		must(0, store.Enqueue(ctx, "/app/go/queue/", strconv.Itoa(-job), strconv.Itoa(job)))
 		time.Sleep(50 * time.Millisecond)
 	}
 }

@@ -12,7 +12,7 @@ import recipes
 from etcd3.exceptions import ConnectionFailedError
 from etcd3.transactions import Put
 
-client = recipes.connect(*sys.argv[1:])
+client = recipes.connect()
 transaction, transactions = client.transaction, itertools.count(1)
 
 
@@ -39,10 +39,10 @@ def report(*fields):
 
 
 def count(token, _ended):
-    value, counter = recipes.retry(lambda: client.get("/python/counter"))
+    value, counter = recipes.retry(lambda: client.get("/app/python/counter"))
     time.sleep(0.05)
-    put = Put("/python/counter", str(int(value) + 1))
-    is_applied = recipes.commit(client, recipes.holds("/python/lock", token), put)
+    put = Put("/app/python/counter", str(int(value) + 1))
+    is_applied = recipes.commit(client, recipes.holds("/app/python/lock", token), put)
     report("counted", int(value) + 1, counter.version, is_applied, token)
 
 
@@ -50,17 +50,18 @@ def lead(token, ended):
     report("elected", token)
     ended.wait()
     report("ended", token)
-    put = Put("/python/stale", "")
-    report("deposed", recipes.commit(client, recipes.holds("/python/leader", token), put))
+    put = Put("/app/python/stale", "")
+    report("deposed", recipes.commit(client, recipes.holds("/app/python/leader", token), put))
 
 
 def follow():
-    for values in recipes.follow(client, "/config/"):
+    for values in recipes.follow(client, "/app/config/"):
         report("config", {key.decode(): value.decode() for key, value in values.items()})
 
 
 def consume(token, _ended):
-    for job in recipes.consume(client, "/python/queue/", recipes.holds("/python/consumer", token)):
+    guard = recipes.holds("/app/python/consumer", token)
+    for job in recipes.consume(client, "/app/python/queue/", guard):
         report("job", job.decode(), token)
 
 
@@ -75,11 +76,11 @@ def exit_on(failure):
 
 client.transaction, threading.excepthook = lossy, exit_on
 for name in "ab":
-    spawn(recipes.campaign, client, "/python/leader", name, lead)
-    spawn(recipes.campaign, client, "/python/consumer", name, consume)
-    spawn(recipes.campaign, client, "/python/lock", name, count)
+    spawn(recipes.campaign, client, "/app/python/leader", name, lead)
+    spawn(recipes.campaign, client, "/app/python/consumer", name, consume)
+    spawn(recipes.campaign, client, "/app/python/lock", name, count)
 spawn(follow)
-spawn(recipes.register, client, "/python/service", "10.0.0.1:80")
+spawn(recipes.register, client, "/app/python/service", "10.0.0.1:80")
 for job in itertools.count():
-    recipes.enqueue(client, "/python/queue/", str(-job), str(job))
+    recipes.enqueue(client, "/app/python/queue/", str(-job), str(job))
     time.sleep(0.05)
