@@ -336,7 +336,7 @@ groups:
 
       - alert: QuorateCertificateExpiresSoon
         expr: >-
-          quorate_certificate_expiry_seconds - time() < 14 * 86400
+          quorate_certificate_expiry_seconds - time() < 14 * 86400 unless quorate_certificate_expiry_seconds - time() > quorate_certificate_lifetime_seconds / 5
         for: 5m
         labels:
           severity: warning
@@ -348,7 +348,7 @@ groups:
 
       - alert: QuorateCertificateExpires
         expr: >-
-          quorate_certificate_expiry_seconds - time() < 2 * 86400
+          quorate_certificate_expiry_seconds - time() < 2 * 86400 unless quorate_certificate_expiry_seconds - time() > quorate_certificate_lifetime_seconds / 10
         for: 5m
         labels:
           severity: critical

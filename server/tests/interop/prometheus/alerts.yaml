@@ -397,6 +397,31 @@ tests:
           - labels: '{alertname="QuorateCertificateExpires", instance="expired"}'
             value: 1
 
+  - name: certificates for one day, with 8, 4 and 2 hours left
+    input_series:
+      - series: 'quorate_certificate_expiry_seconds{instance="good"}'
+        values: 28800x30
+      - series: 'quorate_certificate_lifetime_seconds{instance="good"}'
+        values: 86400x30
+      - series: 'quorate_certificate_expiry_seconds{instance="soon"}'
+        values: 14400x30
+      - series: 'quorate_certificate_lifetime_seconds{instance="soon"}'
+        values: 86400x30
+      - series: 'quorate_certificate_expiry_seconds{instance="bad"}'
+        values: 7200x30
+      - series: 'quorate_certificate_lifetime_seconds{instance="bad"}'
+        values: 86400x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - labels: '{alertname="QuorateCertificateExpiresSoon", instance="soon"}'
+            value: 1
+          - labels: '{alertname="QuorateCertificateExpiresSoon", instance="bad"}'
+            value: 1
+          - labels: '{alertname="QuorateCertificateExpires", instance="bad"}'
+            value: 1
+
   - name: peer handshakes fail
     input_series:
       - series: 'quorate_peer_refused_total{instance="bad", reason="tls"}'

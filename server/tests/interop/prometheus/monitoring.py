@@ -73,6 +73,18 @@ def issue(files, name, days, authority=None):
     run(*command.split(), cwd=files)
 
 
+def age(files, name, authority):
+    """Signs a certificate again, with one day left of a long life."""
+    Path(files, "index").touch()
+    Path(files, "ca.conf").write_text("[ca]\ndatabase=index\nserial=serial\n[any]\nCN=supplied\n")
+    Path(files, "extensions").write_text("subjectAltName=IP:127.0.0.1\n")
+    run(*f"openssl req -new -key {name}-key -subj /CN={name} -out request".split(), cwd=files)
+    command = "openssl ca -batch -config ca.conf -name ca -policy any -rand_serial -md sha256"
+    command += f" -cert {authority} -keyfile {authority}-key -in request -extfile extensions"
+    command += f" -startdate 20200101000000Z -days 1 -notext -outdir . -out {name}"
+    run(*command.split(), cwd=files)
+
+
 class Job:
     """A cluster, and the name under which Prometheus scrapes it."""
 
@@ -236,7 +248,7 @@ def healthy_clusters_raise_no_alert(prometheus, *jobs):
 def real_faults_raise_alerts(prometheus, v3_only, both):
     refused = run(*both.etcdctl, "put", "large", input="x" * (QUOTA + 1), succeeds=False)
     assert "database space exceeded" in refused.stderr, refused
-    issue(v3_only.files, "root", 1, "ca")
+    age(v3_only.files, "root", "ca")
     prometheus.expect_alerts(both, "QuorateQuotaReached")
     prometheus.expect_alerts(v3_only, "QuorateCertificateExpiresSoon", "QuorateCertificateExpires")
     for member in v3_only.members:
