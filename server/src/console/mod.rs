@@ -3,12 +3,14 @@
 
 #[cfg(not(runbooks_in_main))]
 mod runbooks;
+mod session;
 
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
 
 use crate::http::reply::{self, Reply};
+use crate::member::Member;
 
 /// Allows only the console's own files and requests to this server. Trusted Types also make the
 /// browser refuse to parse any string as HTML.
@@ -111,8 +113,8 @@ const fn runbooks() -> Files {
     runbooks::PAGES
 }
 
-/// Serves the file at `path`, the part of the request path that follows `/ui`.
-pub(crate) fn serve(head: &Parts, path: &[u8]) -> Reply {
+/// Serves `path`, the part of the request path that follows `/ui`.
+pub(crate) async fn serve(member: &Member, head: &Parts, path: &[u8]) -> Reply {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return reply::not_allowed("GET,HEAD");
     }
@@ -120,6 +122,7 @@ pub(crate) fn serve(head: &Parts, path: &[u8]) -> Reply {
         // Relative, so that it also works below a reverse proxy's prefix.
         b"" => return reply::redirect(&head.method, "ui/"),
         b"/" => b"/index.html",
+        b"/session" => return session::serve(member, head).await,
         _ => path,
     };
     let mut files = ASSETS.iter().chain(runbooks());

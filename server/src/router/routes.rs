@@ -140,7 +140,7 @@ impl Member {
         if enabled.ui
             && let Some(rest) = below(path, b"/ui")
         {
-            return console::serve(head, rest);
+            return console::serve(self, head, rest).await;
         }
         if below(path, b"/livez").or(below(path, b"/readyz")).is_some() {
             return self.probe(head).await;

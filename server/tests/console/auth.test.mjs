@@ -83,17 +83,15 @@ scenario('renews an expired token without asking', async ({ page, db, ui }) => {
   await ui.sees('renewed', ui.region('Details'));
 }, { flags: ['--auth-token', 'jwt,ttl=3s'] });
 
-scenario('guides a user who is identified without signing in', async ({ page, db, ui }) => {
+scenario('finds the keys of a user whom the browser identifies', async ({ page, db, ui }) => {
   await db.put('/app/key', 'stored');
   await enableAuth(db, [['READ', '/app/', '/app0']]);
   // To the page, a header that the browser adds looks like a client certificate.
   const { token } = await db.v3('auth/authenticate', { name: 'alice', password });
   await page.setExtraHTTPHeaders({ Authorization: token });
-  await ui.open('keys');
-  await ui.sees('cannot look up which keys your client certificate may read');
-  await page.getByLabel('Search mode').selectOption('Starts with');
-  await page.getByLabel('Search keys').fill('/app/');
-  await ui.row('/app/key').click();
+  await ui.open('keys?dir=/app/');
+  await ui.sees('alice', ui.region('Session'));
+  await ui.row('key').click();
   await ui.sees('stored');
 });
 

@@ -9,11 +9,11 @@ import { base64, eventually, startCluster } from './cluster.mjs';
 const browser = await launchBrowser();
 after(() => browser.close());
 
-export function scenario(name, body, { size = 1, flags = [] } = {}) {
+export function scenario(name, body, { size = 1, flags = [], pageOptions = {} } = {}) {
   test(name, async t => {
     const { members, startProxy, stop } = await startCluster(size, flags);
     t.after(stop);
-    const page = await browser.newPage();
+    const page = await browser.newPage(pageOptions);
     page.setDefaultTimeout(30_000);
     const problems = [];
     page.on('pageerror', error => problems.push(error.stack));

@@ -160,3 +160,12 @@ scenario('works through a proxy', async ({ page, db, startProxy, ui }) => {
     assert.equal((await fetch(`${proxy.url}/${path}`)).status, 404);
   }
 });
+
+scenario('a member takes one line on a phone', async ({ page, ui }) => {
+  await page.setViewportSize({ width: 360, height: 740 });
+  await ui.open('cluster');
+  await ui.sees('Authentication off', ui.region('Session'));
+  const { height } = await page.getByRole('row', { name: 'Healthy Leader' }).boundingBox();
+  assert.ok(height < 50, `${height} px`);
+  assert.equal(await page.locator('html').evaluate(it => it.scrollWidth), 360);
+});

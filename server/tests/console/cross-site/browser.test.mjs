@@ -98,7 +98,7 @@ async function tryEverything(url) {
   const writes = [
     ['/v2/keys/queue?value=1', ''], ['/v3/kv/put', '{"key":"L2E="}'], ['/v3/auth/disable', '{}'],
   ];
-  const reads = ['/admin/status', '/admin/backup', '/v2/keys/', '/new'];
+  const reads = ['/admin/status', '/admin/backup', '/v2/keys/', '/new', '/ui/session'];
   for (const mode of ['no-cors', 'cors']) {
     for (const referrerPolicy of ['origin', 'no-referrer']) {
       for (const [path, body] of [...writes, ...reads.map(path => [path])]) {

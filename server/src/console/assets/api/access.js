@@ -2,9 +2,10 @@
 // range that is only partly readable.
 
 import { covers, decodeRange, intersect, merge, prefixRange } from '../lib/ranges.js';
-import { call, hasReason, needsToken, userName } from './gateway.js';
+import { call, hasReason, needsToken, readSession, userName } from './gateway.js';
 
 /** @import { KeyRange } from '../lib/ranges.js' */
+/** @import { Session } from './types.js' */
 /**
  * @typedef {object} Access
  * @property {'open' | 'signed-in' | 'signed-out' | 'certificate'} state
@@ -15,9 +16,15 @@ import { call, hasReason, needsToken, userName } from './gateway.js';
  */
 
 const EVERYTHING = { read: [prefixRange('')], write: [prefixRange('')] };
-
 /** @type {Access} */
-export let access = { state: 'open', isRoot: true, ...EVERYTHING };
+const OPEN = { state: 'open', isRoot: true, ...EVERYTHING };
+/** @type {Access} */
+const SIGNED_OUT = { state: 'signed-out', isRoot: false, read: [], write: [] };
+
+export let access = OPEN;
+
+/** Absent until the server has responded. @type {Session | undefined} */
+export let session;
 
 /** @param {KeyRange} range */
 export const readableParts = range => intersect(access.read, range);
@@ -29,30 +36,40 @@ export const canRead = range => covers(access.read, range);
 export const canWrite = range => canRead(range) && covers(access.write, range);
 
 export async function refreshAccess() {
-  const user = userName();
-  const loaded = await (user ? userAccess(user) : anonymousAccess());
-  if (user === userName()) access = loaded;
+  const signedIn = userName();
+  session = await readSession().catch(error => {
+    // Behind a load balancer, a member of an older release may respond without one.
+    if (!session) throw error;
+    return session;
+  });
+  const loaded = await loadAccess(session, signedIn);
+  if (signedIn === userName()) access = loaded;
 }
 
-/** @returns {Promise<Access>} */
-async function anonymousAccess() {
+/** @param {Session} session @param {string | undefined} signedIn @returns {Promise<Access>} */
+async function loadAccess({ authEnabled, user }, signedIn) {
+  if (authEnabled && signedIn) return userAccess('signed-in', signedIn);
+  if (authEnabled && user) return userAccess('certificate', user);
   try {
+    // This fails with the reason if the v3 API is not available.
     await call('kv/range', { key: btoa('\0'), count_only: true, serializable: true });
-    return { state: 'open', isRoot: true, ...EVERYTHING };
   } catch (error) {
-    if (needsToken(error)) return { state: 'signed-out', isRoot: false, read: [], write: [] };
-    if (!hasReason(error, /permission denied/)) throw error;
-    // A page cannot read the name in its client certificate, so it cannot look up the roles.
-    return { state: 'certificate', isRoot: false, ...EVERYTHING };
+    if (!needsToken(error)) throw error;
+    return SIGNED_OUT;
   }
+  return authEnabled ? SIGNED_OUT : OPEN;
 }
 
-/** @param {string} user @returns {Promise<Access>} */
-async function userAccess(user) {
+/** @param {Access['state']} state @param {string} user @returns {Promise<Access>} */
+async function userAccess(state, user) {
   // Without a leader each call takes a second, so known permissions are not refreshed then.
   const options = { needsLeader: access.user === user };
-  const { roles = [] } = await call('auth/user/get', { name: user }, options);
-  if (roles.includes('root')) return { state: 'signed-in', user, isRoot: true, ...EVERYTHING };
+  const { roles = [] } = await call('auth/user/get', { name: user }, options).catch(error => {
+    // A certificate may name a user that does not exist.
+    if (hasReason(error, /user name not found|permission denied/)) return { roles: [] };
+    throw error;
+  });
+  if (roles.includes('root')) return { state, user, isRoot: true, ...EVERYTHING };
   const grants = await Promise.all(roles.map(async role => {
     try {
       return (await call('auth/role/get', { role }, options)).perm ?? [];
@@ -64,5 +81,5 @@ async function userAccess(user) {
   }));
   const [read, write] = ['READ', 'WRITE'].map(kind =>
     merge(grants.flat().filter(it => (it.permType ?? 'READ').includes(kind)).map(decodeRange)));
-  return { state: 'signed-in', user, isRoot: false, read, write };
+  return { state, user, isRoot: false, read, write };
 }

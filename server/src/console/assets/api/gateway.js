@@ -87,6 +87,16 @@ export function plainRequest(path, init = {}) {
   return send(path, { ...init, headers: basic ? { Authorization: `Basic ${basic}` } : {} });
 }
 
+/**
+ * Sends no credentials of its own, so any user is the one that the browser supplies.
+ * @returns {Promise<import('./types.js').Session>}
+ */
+export async function readSession() {
+  const response = await send('ui/session', {});
+  if (response.ok) return response.json();
+  throw new ApiError(UNAVAILABLE, `the server did not identify you (status ${response.status})`);
+}
+
 /** Calls an `/admin` route with the v3 token. @param {string} path @param {RequestInit} init */
 export async function adminRequest(path, init = {}) {
   const attempt = () => send(`admin/${path}`,

@@ -92,6 +92,12 @@ export interface Finding {
   unhealthy: boolean;
 }
 
+export interface Session {
+  clusterId: string;
+  authEnabled: boolean;
+  user: string | null;
+}
+
 export interface Health {
   id: string;
   leader: string | null;

@@ -1,6 +1,6 @@
-// The page header: navigation, cluster health, the theme and the signed-in user.
+// The page header: navigation, cluster health, the theme, the user and the cluster's ID.
 
-import { access } from '../api/access.js';
+import { access, session } from '../api/access.js';
 import { badge, button, h, notice, patch } from '../lib/dom.js';
 import { capitalize } from '../lib/format.js';
 import { VIEWS, currentRoute } from '../lib/route.js';
@@ -13,7 +13,8 @@ const THEME_KEY = 'quorate-theme';
 /** @param {Monitor} monitor @param {() => void} signIn */
 export function pageHeader(monitor, signIn) {
   const links = VIEWS.map(name => h('a', { href: `#${name}` }, capitalize(name)));
-  const [state, account, banner] = [h('div', 'actions'), h('div', 'actions'), h('div', 'banner')];
+  const [state, banner] = [h('div', 'actions'), h('div', 'banner')];
+  const account = h('section', { className: 'actions account', ariaLabel: 'Session' });
   const bar = h('header', 'top',
     h('h1', {}, h('img', { src: 'icon.svg', alt: '', width: 24, height: 24 }), 'quorate'),
     h('nav', {}, ...links), state, themeButton(), account);
@@ -28,15 +29,27 @@ export function pageHeader(monitor, signIn) {
     // The Cluster view says this itself, once it has something to show.
     const isShown = isOutage && !(currentRoute().view === 'cluster' && monitor.snapshot);
     patch(banner, isShown && notice('bad', h('strong', {}, `${text}. `), cause));
-    if (access.user) {
+    if (access.state === 'signed-in') {
       // Reloading discards the credentials and everything that they loaded.
-      patch(account, h('strong', {}, access.user), button('Sign out', () => location.reload()));
+      patch(account, identity(), button('Sign out', () => location.reload()));
     } else {
-      patch(account, access.state !== 'open' && button('Sign in', signIn));
+      patch(account, identity(), access.state !== 'open' && button('Sign in', signIn));
     }
   }
   monitor.addEventListener('change', render);
   return { elements: [bar, banner], render };
+}
+
+function identity() {
+  if (!session) return undefined;
+  const user = access.user ?? session.user;
+  let note = '';
+  if (!session.authEnabled) note = 'Authentication off';
+  else if (!user) note = 'Not signed in';
+  else if (access.state !== 'signed-in') note = 'by certificate';
+  return h('div', 'identity',
+    h('div', {}, user && h('strong', { title: user }, user), ' ', note),
+    h('div', {}, `Cluster ${session.clusterId}`));
 }
 
 function themeButton() {

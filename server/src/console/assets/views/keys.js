@@ -3,7 +3,7 @@
 import { access } from '../api/access.js';
 import { follow } from '../api/watch.js';
 import { unescapeBytes } from '../lib/bytes.js';
-import { badge, button, emptyState, fill, h, notice, patch } from '../lib/dom.js';
+import { badge, button, emptyState, fill, h, patch } from '../lib/dom.js';
 import { latestOnly } from '../lib/tasks.js';
 import { Countdowns } from './countdown.js';
 import { directoryDetails, keyDetails } from './details.js';
@@ -46,7 +46,7 @@ export function keysView(signal) {
       h('section', 'card',
         h('header', {}, h('h2', {}, 'Keys'), state,
           access.write.length > 0 && button('New key', create, 'primary')),
-        searchBar(tree), access.state === 'certificate' && certificateNotice(), tree.element),
+        searchBar(tree), tree.element),
       panel),
     select(target) {
       selected = target.key;
@@ -64,10 +64,6 @@ export function keysView(signal) {
     },
   };
 }
-
-const certificateNotice = () => h('div', 'toolbar', notice('info',
-  'The console cannot look up which keys your client certificate may read. Sign in with a '
-  + 'password, or search for a prefix with “Starts with”.'));
 
 /** @param {Tree} tree */
 function searchBar(tree) {

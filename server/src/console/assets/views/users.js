@@ -53,14 +53,10 @@ async function listNames(accounts, list, filter, own) {
   const text = toText(filter).toLowerCase();
   const items = (await list()).filter(name => name.toLowerCase().includes(text)).map(fromText)
     .map(name => ({ target: { key: name, isDirectory: false }, name }));
-  const notes = {
-    'open': 'Authentication is off, so every client has full access.',
-    'certificate': 'The console cannot read the name in your client certificate. Sign in with a '
-      + 'password to see your roles.',
-    'signed-in': !access.isRoot && `Without the root role, you see only your own ${own}.`,
-    'signed-out': undefined,
-  };
-  return { items, notes: [notes[access.state]] };
+  const note = access.state === 'open'
+    ? 'Authentication is off, so every client has full access.'
+    : !access.isRoot && `Without the root role, you see only your own ${own}.`;
+  return { items, notes: [note] };
 }
 
 /** @param {Accounts} accounts @param {Bytes} name @param {AbortSignal} signal */
