@@ -69,8 +69,11 @@ pub(crate) enum Command {
 pub(crate) struct Replace {
     /// Name or ID of the failed member
     member: String,
-    /// Peer URL of the replacement [default: that of the failed member]
+    /// The same as --peer-urls
     peer_url: Option<String>,
+    /// Comma-separated peer URLs of the replacement [default: those of the failed member]
+    #[arg(long, value_name = "URLS", conflicts_with = "peer_url")]
+    peer_urls: Option<String>,
     /// Name of the replacement [default: that of the failed member]
     #[arg(long)]
     name: Option<String>,
@@ -317,7 +320,8 @@ impl Replace {
         )?;
         check_name(&name)?;
         let urls = self
-            .peer_url
+            .peer_urls
+            .or(self.peer_url)
             .as_deref()
             .map_or(Ok(old.peer_urls.clone()), peer_urls)?;
         let conflicts = |other: &&Member| {
