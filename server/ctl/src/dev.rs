@@ -22,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::job::Job;
 use crate::options::Options;
 use crate::output::{self, errln, outln};
+use crate::select::V3_EXPORTS;
 use crate::signals::Signals;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -212,8 +213,9 @@ async fn supervise(
             &["NAME", "PID", "CLIENT URL", "LOG"],
             &rows.collect::<Vec<_>>(),
         );
-        outln!("\nWith ETCDCTL_API=3, `get` and `watch` behave as in etcdctl 3.");
-        outln!("The cluster is ready; Ctrl-C stops it. In another shell:");
+        outln!("\nThe cluster is ready; Ctrl-C stops it. In another shell:");
+        outln!("{V3_EXPORTS}");
+        // Scripts take the endpoints from the last line.
         outln!("export ETCDCTL_ENDPOINTS={endpoints}");
     }
     while let Some(Ok(exit)) = exits.join_next().await {

@@ -54,6 +54,7 @@ mod member;
 mod member_events;
 mod options;
 mod output;
+mod output_flags;
 mod policy;
 mod program;
 mod purge;

@@ -30,8 +30,8 @@ const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 pub(crate) const VARIABLES: &str = "API AUTH_JWT_TOKEN CACERT CA_FILE CERT CERT_FILE \
     COMMAND_TIMEOUT DEBUG DIAL_TIMEOUT DISCOVERY_SRV DISCOVERY_SRV_NAME ENDPOINT ENDPOINTS HEX \
     HTTP3 INSECURE_DISCOVERY INSECURE_SKIP_TLS_VERIFY INSECURE_TRANSPORT KEEPALIVE_TIME \
-    KEEPALIVE_TIMEOUT KEY KEY_FILE OUTPUT_VERSION PASSWORD PEERS SNAPSHOT_FORMAT USER USERNAME \
-    WATCH_KEY WATCH_RANGE_END WRITE_OUT";
+    KEEPALIVE_TIMEOUT KEY KEY_FILE OUTPUT_VERSION PASSWORD PEERS SNAPSHOT_FORMAT STRICT_OUTPUT \
+    USER USERNAME WATCH_KEY WATCH_RANGE_END WRITE_OUT";
 
 pub(crate) const WRITE_OUT: [&str; 3] = ["simple", "table", "json"];
 
@@ -60,6 +60,12 @@ pub(crate) enum Selection {
 impl Selection {
     pub(crate) const fn is_v3(self) -> bool {
         matches!(self, Self::V3ByVariable | Self::V3ByFlag)
+    }
+
+    /// Whether output flags choose only the format, and JSON is printed even where etcdctl ignores
+    /// them. That takes a variable, because released lines get v2 with `--json`.
+    pub(crate) fn has_strict_output(self) -> bool {
+        self.is_v3() && variable("STRICT_OUTPUT").is_some_and(|on| parse_bool(&on) != Ok(false))
     }
 }
 

@@ -14,7 +14,13 @@ use crate::options::{Selection, variable};
 use crate::output::outln;
 use crate::program::{is_drop_in, program_name};
 use crate::v3_flags::V3Flags;
-use crate::{go_flags, help, v3};
+use crate::{go_flags, help, output_flags, v3};
+
+/// The shell lines that select v3, whatever a command's output flags are. etcd's etcdctl warns of
+/// unknown variables with its prefix, so the second has ours.
+pub(crate) const V3_EXPORTS: &str = "export ETCDCTL_API=3\nexport QUORATECTL_STRICT_OUTPUT=true";
+
+type Parsed<T> = std::result::Result<T, clap::Error>;
 
 pub(crate) struct Invocation {
     pub(crate) selection: Selection,
@@ -28,7 +34,7 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         return parse_etcdutl(&arguments);
     }
     // A valid v2 line is left alone: in `set /args --api=v2`, the last word is a value.
-    let is_valid_v2_line = try_parse::<Cli>(&arguments)
+    let is_valid_v2_line = try_parse::<Cli>(Cli::command(), &arguments)
         .is_ok_and(|cli| !matches!(cli.command, Some(Command::Bench(_))));
     let flag = match is_valid_v2_line {
         true => None,
@@ -42,16 +48,24 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
         (None, _) if is_drop_in() => Selection::V3ByVariable,
         (None, _) => Selection::None,
     };
-    let (mut v2, v3) = (
-        try_parse::<Cli>(&arguments),
-        try_parse_v3::<v3::Cli>(&arguments),
-    );
+    let v3_command = match selection.has_strict_output() {
+        true => output_flags::added_to_v3(v3::Cli::command()),
+        false => v3::Cli::command(),
+    };
+    let v3 = try_parse_v3::<v3::Cli>(v3_command, &arguments);
+    let runs_in_v3 = v3.is_ok() && selection != Selection::V2;
+    let mut v2 = try_parse_v2(&arguments, selection, runs_in_v3);
     if let (Some(api), Ok(Some(Command::Bench(_)))) = (flag, v2.as_ref().map(|it| &it.command)) {
         // `bench` has an `--api` flag of its own, so give back the one that was removed.
         arguments.push(format!("--api={api}").into());
-        v2 = try_parse(&arguments);
+        v2 = try_parse_v2(&arguments, selection, runs_in_v3);
     }
-    let invocation = |v2, v3| Ok(Invocation { selection, v2, v3 });
+    let invocation = |v2: Option<Cli>, v3| {
+        if let Some(v2) = &v2 {
+            output_flags::check_in_v2(&v2.options)?;
+        }
+        Ok(Invocation { selection, v2, v3 })
+    };
     // Return what can run. Otherwise choose the error or help to show, and note its parser.
     let (error, is_v3) = match (v2, v3) {
         (Ok(v2), _) if selection == Selection::V2 => return invocation(Some(v2), None),
@@ -97,7 +111,7 @@ fn names_command(arguments: &[OsString]) -> bool {
 }
 
 fn parse_etcdutl(arguments: &[OsString]) -> Result<Invocation> {
-    let v3 = match try_parse_v3::<v3::Etcdutl>(arguments) {
+    let v3 = match try_parse_v3::<v3::Etcdutl>(v3::Etcdutl::command(), arguments) {
         Ok(etcdutl) => etcdutl.into_cli().map_err(Error::in_v3_form)?,
         Err(help) if is_help(&help) => {
             outln!("{}", help.to_string().trim_end());
@@ -112,20 +126,40 @@ fn parse_etcdutl(arguments: &[OsString]) -> Result<Invocation> {
     })
 }
 
-fn try_parse<T: Parser>(arguments: &[OsString]) -> std::result::Result<T, clap::Error> {
-    let arguments = go_flags::normalize(T::command(), arguments.iter().cloned());
-    let mut matches = help::grouped(T::command()).try_get_matches_from(arguments)?;
+fn try_parse<T: Parser>(command: clap::Command, arguments: &[OsString]) -> Parsed<T> {
+    let arguments = go_flags::normalize(command.clone(), arguments.iter().cloned());
+    let mut matches = help::grouped(command).try_get_matches_from(arguments)?;
     T::from_arg_matches_mut(&mut matches)
+}
+
+/// Also accepts `-w` after any command: with strict output, or if the line could not run otherwise.
+fn try_parse_v2(arguments: &[OsString], selection: Selection, runs_in_v3: bool) -> Parsed<Cli> {
+    let plain = try_parse(Cli::command(), arguments);
+    if !selection.has_strict_output() && (plain.is_ok() || runs_in_v3) {
+        return plain;
+    }
+    let mut cli: Cli = match try_parse(output_flags::added_to_v2(Cli::command()), arguments) {
+        Ok(cli) => cli,
+        // The other error would blame `-w`.
+        Err(error) if !is_help(&error) && plain.as_ref().is_err_and(|it| !is_help(it)) => {
+            return Err(error);
+        }
+        Err(_) => return plain,
+    };
+    let options = &mut cli.options;
+    options.json |= options.is_json() || options.write_out.as_deref() == Some("json");
+    Ok(cli)
 }
 
 /// Also accepts shortened commands, and a command's flags before it. A line that parses as it is
 /// stays unchanged, because moving a repeated `--endpoints` would join its values.
-fn try_parse_v3<T: Parser>(arguments: &[OsString]) -> std::result::Result<T, clap::Error> {
-    try_parse(arguments).or_else(|error| {
+fn try_parse_v3<T: Parser>(command: clap::Command, arguments: &[OsString]) -> Parsed<T> {
+    try_parse(command.clone(), arguments).or_else(|error| {
         if is_help(&error) {
             return Err(error);
         }
-        try_parse(&go_flags::commands_first(T::command(), arguments))
+        let reordered = go_flags::commands_first(command.clone(), arguments);
+        try_parse(command, &reordered)
     })
 }
 
@@ -188,13 +222,13 @@ fn keeps_v2(v2: &Cli, selection: Selection, arguments: &[OsString]) -> bool {
         // Backup jobs that run `quoratectl snapshot` with `ETCDCTL_API=3` must keep getting
         // quorate's file format, which the v2 form writes. Only a program named `etcdctl` switches
         // to etcd's. A line with `--json`, or `-` for standard output, was not written for etcdctl,
-        // which has neither, so it stays with v2 too.
+        // which has neither, so it stays with v2 too. Strict output exempts `--json`.
         Selection::V3ByVariable => {
             let is_snapshot = matches!(v2.command, Some(Command::Snapshot(_)));
             let replaces_etcdctl = program_name() == "etcdctl"
                 && variable("SNAPSHOT_FORMAT").is_none_or(|it| it == "etcd")
                 && !arguments.iter().any(|it| it == "-");
-            is_snapshot && !replaces_etcdctl || v2.options.json
+            is_snapshot && !replaces_etcdctl || v2.options.json && !selection.has_strict_output()
         }
         Selection::V3ByFlag => false,
     }
@@ -247,6 +281,61 @@ fn is_about_flag(error: &clap::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The shortest line of each command in the help, with `1` for every required value.
+    fn lines(command: &clap::Command) -> Vec<String> {
+        // Building fills the groups, and adds `help`.
+        let mut command = command.clone();
+        command.build();
+        let mut line = command.get_name().to_owned();
+        let groups = command.get_groups().filter(|it| it.is_required_set());
+        let chosen = Vec::from_iter(groups.filter_map(|it| it.get_args().next()));
+        let is_needed = |it: &&clap::Arg| it.is_required_set() || chosen.contains(&it.get_id());
+        for argument in command.get_arguments().filter(is_needed) {
+            let values = argument.get_possible_values();
+            line.extend(argument.get_long().map(|long| format!(" --{long}")));
+            line += " ";
+            line += values.first().map_or("1", |it| it.get_name());
+        }
+        if !command.has_subcommands() {
+            return vec![line];
+        }
+        let own = command
+            .get_subcommands()
+            .filter(|it| it.get_name() != "help" && !it.is_hide_set());
+        let rests = own.flat_map(lines);
+        rests.map(|rest| format!("{line} {rest}")).collect()
+    }
+
+    /// Adds what `lines` cannot derive.
+    fn completed(mut line: String) -> String {
+        line += match line.trim_start_matches("quoratectl ") {
+            // Without a value, these would store `-w`.
+            "set" | "mk" | "update" => " key value",
+            // These need an argument unless they have a certain flag.
+            "elect 1" | "purge" | "snapshot restore" => " 1",
+            "init 1 1" => "=host",
+            _ => "",
+        };
+        line
+    }
+
+    #[test]
+    fn every_command_takes_w_json() {
+        let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
+        for line in lines(&Cli::command()).into_iter().map(completed) {
+            let cli = try_parse_v2(&words(&format!("{line} -w json")), Selection::V2, false);
+            let options = cli.expect(&line).options.with_environment(false);
+            let has_own_flag = line.contains("snapshot status");
+            assert!(options.is_json() || has_own_flag, "{line}");
+        }
+        for line in lines(&v3::Cli::command()).into_iter().map(completed) {
+            for flag in ["-w json", "-o json", "--json"] {
+                let command = output_flags::added_to_v3(v3::Cli::command());
+                try_parse_v3::<v3::Cli>(command, &words(&format!("{line} {flag}"))).expect(&line);
+            }
+        }
+    }
 
     #[test]
     fn the_api_flag_may_be_anywhere_before_a_command_to_run() {

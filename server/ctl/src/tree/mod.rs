@@ -37,7 +37,7 @@ impl Tree {
         doubts::warn_of_pattern(self.key.as_encoded_bytes());
         // v2's JSON is a released format, which `ETCDCTL_API=3` alone must not change.
         let is_v3 = match options.selection {
-            Selection::V3ByVariable => !options.is_json(),
+            Selection::V3ByVariable => !options.is_json() || options.selection.has_strict_output(),
             Selection::V3ByFlag => true,
             Selection::None | Selection::V2 => false,
         };

@@ -6,6 +6,7 @@ use quorate_client::v3::{Client, ErrorKind, KeyRange, Rpc};
 use quorate_core::store::Auth;
 use quorate_proto as pb;
 use quorate_proto::permission::Type;
+use serde_json::json;
 
 use super::context::Context;
 use super::input::Keys;
@@ -163,7 +164,7 @@ impl UserCommand {
             }
             Self::Get { name, detail } => {
                 printer.require(&[Format::Protobuf])?;
-                show_user(&context.connect().await?, printer, &name, detail).await
+                show_user(context, &name, detail).await
             }
             Self::List => {
                 printer.require(&[Format::Protobuf])?;
@@ -200,7 +201,8 @@ impl UserCommand {
     }
 }
 
-async fn show_user(client: &Client, printer: Printer, name: &str, detail: bool) -> Result<()> {
+async fn show_user(context: &Context, name: &str, detail: bool) -> Result<()> {
+    let (client, printer) = (&context.connect().await?, context.printer);
     let user = client
         .call(pb::AuthUserGetRequest { name: name.into() })
         .await?;
@@ -209,9 +211,11 @@ async fn show_user(client: &Client, printer: Printer, name: &str, detail: bool) 
         printer.confirmation(&user, format!("User: {name}\nRoles:{roles}"));
         return Ok(());
     }
-    outln!("User: {name}");
+    context.report(&format!("User: {name}"), &json!({ "roles": user.roles }));
     for role in &user.roles {
-        outln!("");
+        if !printer.is_only_json {
+            outln!("");
+        }
         show_role(client, printer, role).await?;
     }
     Ok(())
@@ -316,11 +320,11 @@ impl AuthCommand {
         match self {
             Self::Enable => {
                 enable(&client).await?;
-                outln!("Authentication Enabled");
+                context.report("Authentication Enabled", &json!({ "enabled": true }));
             }
             Self::Disable => {
                 client.call(pb::AuthDisableRequest {}).await?;
-                outln!("Authentication Disabled");
+                context.report("Authentication Disabled", &json!({ "enabled": false }));
             }
             Self::Status => {
                 context.printer.require(&[Format::Protobuf])?;

@@ -1,13 +1,14 @@
 //! `check perf` and `check datascale`: etcdctl's fixed loads and verdicts, on the load generator.
 
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use clap::{Args, Subcommand};
 use quorate_client::parse_duration;
 use quorate_client::v3::KeyRange;
 use quorate_load::{Api, Generator, Plan, Report, Target, Workload};
 use quorate_proto as pb;
+use serde_json::json;
 use tokio::runtime::Handle;
 
 use super::context::Context;
@@ -15,7 +16,7 @@ use super::print::unsupported;
 use crate::bench::with_generator;
 use crate::client::{self, Request};
 use crate::error::{Error, Result, exit};
-use crate::output::{errln, outln, printable};
+use crate::output::{self, errln, printable};
 
 // etcdctl's limits for `perf`.
 const RATE_SHARE_MIN: f64 = 0.9;
@@ -62,6 +63,8 @@ pub(super) struct Flags {
     auto_defrag: bool,
 }
 
+type PrintLine = fn(fmt::Arguments<'_>);
+
 struct Load {
     clients: usize,
     rate: f64,
@@ -92,16 +95,18 @@ async fn perf(context: &Context, prefix: &str, duration: Duration, flags: &Flags
     };
     let report = flags.run(context, prefix, work).await?;
 
-    let mut has_passed = print_errors(&report);
+    let say = commentary(context);
+    let mut has_passed = print_errors(&report, say);
     for (is_met, line) in verdicts(&report, rate) {
-        outln!("{line}");
+        say(format_args!("{line}"));
         has_passed &= is_met;
     }
+    let result = json!({ "passed": has_passed, "writesPerSecond": report.rate() });
     if !has_passed {
-        outln!("FAIL");
+        context.report("FAIL", &result);
         return Err(Error::silent(exit::FAILURE));
     }
-    outln!("PASS");
+    context.report("PASS", &result);
     Ok(())
 }
 
@@ -144,6 +149,7 @@ async fn datascale(context: &Context, prefix: &str, flags: &Flags) -> Result<()>
         client::Client::new(&context.options).await?,
         Handle::current(),
     );
+    let say = commentary(context);
     let work = move |generator: &Generator| -> io::Result<(Report, f64)> {
         let memory = || {
             runtime.block_on(resident_bytes(&http)).map_err(|error| {
@@ -151,19 +157,20 @@ async fn datascale(context: &Context, prefix: &str, flags: &Flags) -> Result<()>
             })
         };
         let before = memory()?;
-        outln!(
+        say(format_args!(
             "Start data scale check for work load [{keys} key-value pairs, \
              {DATASCALE_PAIR_BYTES} bytes per key-value, {clients} concurrent clients]."
-        );
+        ));
         let report = generator.run(&plan)?;
         Ok((report, memory()? - before))
     };
     let (report, growth) = flags.run(context, prefix, work).await?;
-    if !print_errors(&report) {
+    if !print_errors(&report, say) {
         return Err(Error::silent(exit::FAILURE));
     }
     let megabytes = growth / f64::from(1_u32 << 20);
-    outln!("PASS: Approximate system memory used : {megabytes:.2} MB.");
+    let text = format!("PASS: Approximate system memory used : {megabytes:.2} MB.");
+    context.report(&text, &json!({ "passed": true, "memoryBytes": growth }));
     Ok(())
 }
 
@@ -184,13 +191,21 @@ const fn new_keys(clients: usize, value_bytes: usize) -> Plan {
     plan
 }
 
-fn print_errors(report: &Report) -> bool {
+/// Prints the lines before the result: on stderr, if the result is JSON.
+fn commentary(context: &Context) -> PrintLine {
+    match context.options.is_json() {
+        true => output::stderr_line,
+        false => output::stdout_line,
+    }
+}
+
+fn print_errors(report: &Report, say: PrintLine) -> bool {
     let Some(first) = &report.first_error else {
         return true;
     };
     let count = report.refused + report.failed;
-    outln!("FAIL: too many errors");
-    outln!("FAIL: ERROR({}) -> {count}", printable(first));
+    say(format_args!("FAIL: too many errors"));
+    say(format_args!("FAIL: ERROR({}) -> {count}", printable(first)));
     false
 }
 
@@ -237,19 +252,20 @@ impl Flags {
         let finished = with_generator(target, false, work).await;
         let (result, ending) = finished.map_err(|error| error.with_exit(exit::FAILURE))?;
         ending?;
+        let say = commentary(context);
         if self.auto_compact {
             let header = client.call(first_key).await?.header;
             let (revision, physical) = (header.unwrap_or_default().revision, true);
-            outln!("Compacting with revision {revision}");
+            say(format_args!("Compacting with revision {revision}"));
             let request = pb::CompactionRequest { revision, physical };
             client.call(request).await?;
-            outln!("Compacted with revision {revision}");
+            say(format_args!("Compacted with revision {revision}"));
         }
         if self.auto_defrag {
             for url in client.urls() {
-                outln!("Defragmenting {url:?}");
+                say(format_args!("Defragmenting {url:?}"));
                 client.at(url).call(pb::DefragmentRequest {}).await?;
-                outln!("Defragmented {url:?}");
+                say(format_args!("Defragmented {url:?}"));
             }
         }
         Ok(result)

@@ -7,10 +7,14 @@ use std::time::Duration;
 use clap::Args;
 use quorate_client::parse_bool;
 use quorate_client::v3::{Client, Rpc};
+use serde::Serialize;
 
 use super::print::{Format, Printer};
 use crate::error::{Error, Result, exit};
-use crate::options::{Options, parse_timeout, path_or_empty, socket_endpoint, variable};
+use crate::options::{
+    self, Options, Selection, parse_timeout, path_or_empty, socket_endpoint, variable,
+};
+use crate::output::{self, outln};
 use crate::program::OutputVersion;
 use crate::v3_flags::PING_INTERVAL_MIN;
 
@@ -210,6 +214,7 @@ impl Globals {
         };
         let printer = Printer {
             format,
+            is_only_json: false,
             hex: self.hex,
             version: OutputVersion::current()?,
         };
@@ -235,6 +240,25 @@ fn parsed<T>(
 }
 
 impl Context {
+    /// Afterwards, [`Options::is_json`] tells whether to print JSON even where etcdctl does not.
+    pub(super) fn select(&mut self, selection: Selection) {
+        self.options.selection = selection;
+        if selection.has_strict_output() && self.printer.format == Format::Json {
+            self.options.output = options::Format::Json;
+            self.options.json = true;
+            self.printer.is_only_json = true;
+        }
+    }
+
+    /// Prints a result for which etcdctl has only text.
+    pub(super) fn report(&self, text: &str, json: &impl Serialize) {
+        if self.options.is_json() {
+            output::json(json);
+        } else {
+            outln!("{text}");
+        }
+    }
+
     pub(super) async fn client(&self) -> Result<Client> {
         let options = &self.options;
         for path in [&options.ca_file, &options.cert_file, &options.key_file] {

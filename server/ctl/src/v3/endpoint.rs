@@ -11,6 +11,7 @@ use quorate_proto as pb;
 use quorate_proto::alarm_request::AlarmAction;
 use quorate_runtime::is_formatted;
 use serde::Serialize;
+use serde_json::json;
 
 use super::context::Context;
 use super::member::known_members;
@@ -336,6 +337,9 @@ impl Defrag {
                 .await
                 .map_err(Error::from)
             {
+                Ok(_) if context.options.is_json() => {
+                    output::json(&json!({ "defragmented": name }))
+                }
                 Ok(_) if context.printer.is_3_7() => {
                     let took = started.elapsed();
                     outln!("Finished defragmenting etcd member[{name}]. took {took:?}");

@@ -7,13 +7,14 @@ use std::os::unix::ffi::OsStringExt as _;
 use clap::{Args, Subcommand};
 use quorate_proto as pb;
 use quorate_proto::range_request::{SortOrder, SortTarget};
+use serde_json::json;
 
 use super::context::Context;
 use super::input::{Keys, integer};
 use super::print::{Format, Printer, Text, unsupported};
 use crate::doubts;
 use crate::error::{Error, Result};
-use crate::output::{errln, outln};
+use crate::output::errln;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -272,7 +273,8 @@ impl Compaction {
         let physical = self.physical;
         let request = pb::CompactionRequest { revision, physical };
         context.call(request).await?;
-        outln!("compacted revision {revision}");
+        let text = format!("compacted revision {revision}");
+        context.report(&text, &json!({ "compacted": revision }));
         Ok(())
     }
 }

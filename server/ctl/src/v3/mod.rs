@@ -19,9 +19,11 @@ mod watch;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use quorate_client::ClusterPin;
+use serde_json::json;
 
 use crate::error::{Error, Result};
 use crate::options::Options;
+use crate::output;
 use crate::snapshot::save::DirectoryBackup;
 use context::{Context, Globals};
 pub(crate) use etcdutl::Etcdutl;
@@ -120,7 +122,7 @@ impl Cli {
     pub(crate) async fn run(self, outer: &Options) -> Result<()> {
         let run = async {
             let mut context = self.globals.with_environment()?.into_context()?;
-            context.options.selection = outer.selection;
+            context.select(outer.selection);
             context.options.pin = self.command.is_pinned().then(ClusterPin::default);
             if context.options.username == outer.username {
                 context.options.prompted.clone_from(&outer.prompted);
@@ -175,6 +177,10 @@ impl Command {
             Self::Check(command) => command.run(context).await,
             Self::FileHash(command) => command.run(context.printer),
             Self::Backup(command) => command.run(&context.options).await,
+            Self::Version if context.options.is_json() => {
+                output::json(&json!({ "version": env!("CARGO_PKG_VERSION") }));
+                Ok(())
+            }
             Self::Version => {
                 context.printer.version.print(None);
                 Ok(())

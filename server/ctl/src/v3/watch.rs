@@ -195,7 +195,7 @@ impl Subscription {
             );
         } else if response.created {
             return Ok(true);
-        } else if response.events.is_empty() {
+        } else if response.events.is_empty() && !self.printer.is_only_json {
             outln!("progress notify: {revision}");
         }
         self.printer

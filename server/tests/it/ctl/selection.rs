@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::symlink;
 
 use quorate_proto as pb;
+use rustix::process::Signal;
 use tokio::process::Command;
 
 use super::{Ctl, Running, with_cluster, with_server};
@@ -453,4 +454,17 @@ async fn piped_output_keeps_unicode_spaces() {
     for line in ["ls", "tree", "history /"] {
         assert_contains(&ctl.ok(line).await, name);
     }
+}
+
+#[tokio::test]
+async fn dev_selects_v3_and_ends_with_its_endpoints() {
+    let mut dev = Ctl(String::new()).spawn("dev --members 1 --port 0");
+    while !dev.line().await.contains("is ready") {}
+    assert_eq!(dev.line().await, "export ETCDCTL_API=3");
+    assert_eq!(dev.line().await, "export QUORATECTL_STRICT_OUTPUT=true");
+    let last = dev.line().await;
+    let endpoints = last.strip_prefix("export ETCDCTL_ENDPOINTS=").expect(&last);
+    Ctl(endpoints.to_owned()).ok("put foo bar").await;
+    dev.signal(Signal::INT);
+    assert_eq!(dev.exits(0).await.stdout, "");
 }

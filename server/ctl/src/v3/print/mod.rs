@@ -42,6 +42,8 @@ pub(super) fn unsupported(message: impl Display) -> Error {
 #[derive(Clone, Copy)]
 pub(super) struct Printer {
     pub(super) format: Format,
+    /// Whether to leave out the text that etcdctl mixes into its JSON.
+    pub(super) is_only_json: bool,
     pub(super) hex: bool,
     pub(super) version: OutputVersion,
 }
