@@ -6,8 +6,8 @@ use crate::options::{Options, WRITE_OUT};
 use crate::v2::{auth, health, keys, watch};
 use crate::v3_flags::V3Flags;
 use crate::{
-    backup, bench, dev, doctor, du, export, history, import, limit, lock, member, purge, rollout,
-    setup, snapshot, top, tree, undo,
+    backup, bench, dev, doctor, du, export, history, import, limit, lock, member, member_events,
+    purge, rollout, setup, snapshot, top, tree, undo,
 };
 
 /// Command-line client for quorate and etcd
@@ -48,8 +48,8 @@ pub(crate) enum Command {
     Status,
     /// Look for problems and explain how to fix them
     Doctor(doctor::Doctor),
-    /// Show the starts, crashes, elections and findings of all members
-    Events,
+    /// Show the starts, crashes, restores, elections and findings of all members
+    Events(member_events::Events),
     /// Show which clients, prefixes and methods load the cluster
     Top(top::Top),
     /// Show which prefixes and keys fill the store and its history
@@ -136,7 +136,7 @@ impl Command {
                 | Self::Elect(lock::Elect { listen: true, .. })
                 | Self::Status
                 | Self::Doctor(_)
-                | Self::Events
+                | Self::Events(_)
                 | Self::Top(_)
                 | Self::Du(_)
                 | Self::Limit(limit::Command::List)

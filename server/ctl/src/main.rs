@@ -104,7 +104,7 @@ impl Command {
             Self::Elect(command) => command.run(options).await,
             Self::Status => status::run(options).await,
             Self::Doctor(command) => command.run(options).await,
-            Self::Events => member_events::run(options).await,
+            Self::Events(command) => command.run(options).await,
             Self::Top(command) => command.run(options).await,
             Self::Du(command) => command.run(options).await,
             Self::Limit(command) => command.run(options).await,

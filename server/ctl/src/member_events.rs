@@ -1,13 +1,15 @@
-//! `events`: the starts, elections and findings of all members, oldest first.
+//! `events`: the starts, restores, elections and findings of all members, oldest first.
 
 use std::io::{self, IsTerminal as _};
 
+use clap::Args;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
-use crate::client::{Client, Request};
+use crate::client::{Client, Request, Response};
 use crate::error::{Error, Result, exit};
+use crate::history::point::{Point, now_ms};
 use crate::options::Options;
 use crate::output::{self, errln, outln, printable};
 use crate::survey::COLLECTION_TIMEOUT;
@@ -15,8 +17,15 @@ use crate::survey::COLLECTION_TIMEOUT;
 /// With less width for the text, the terminal's own wrapping is easier to read.
 const TEXT_WIDTH_MIN: usize = 20;
 
+#[derive(Args)]
+pub(crate) struct Events {
+    /// Show only the events since this long ago or this time: 2h, 2026-01-31T14:05:00Z
+    #[arg(long = "since", value_name = "TIME", value_parser = parse_since)]
+    since_ms: Option<i64>,
+}
+
 #[derive(Deserialize, Serialize)]
-struct Events {
+struct Document {
     events: Vec<Event>,
     missing: Vec<Missing>,
 }
@@ -36,23 +45,45 @@ struct Missing {
     error: String,
 }
 
-pub(crate) async fn run(options: &Options) -> Result<()> {
+impl Events {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        let mut all: Document = fetch(&Client::new(options).await?).await?.json()?;
+        if let Some(since_ms) = self.since_ms {
+            all.events.retain(|it| it.time_ms >= since_ms);
+        }
+        if options.is_json() {
+            output::json(&all);
+        } else {
+            print(&all.events);
+        }
+        for Missing { name, error } in all.missing {
+            errln!("Warning: the events of {name} are missing, because {error}");
+        }
+        Ok(())
+    }
+}
+
+fn parse_since(text: &str) -> std::result::Result<i64, &'static str> {
+    let time = Point::parse(text).ok().and_then(|it| it.time(now_ms()));
+    time.ok_or("expected a duration such as 2h, or a time such as 2026-01-31T14:05:00Z")
+}
+
+async fn fetch(client: &Client) -> Result<Response> {
     let request = Request::get("/admin/events").timeout(COLLECTION_TIMEOUT);
-    let response = Client::new(options).await?.send(request).await?;
-    if response.status == StatusCode::NOT_FOUND {
-        let message = "this command needs a quorate server that is newer than 0.4.0";
-        return Err(Error::new(message).with_exit(exit::REQUEST_FAILED));
+    let response = client.send(request.clone()).await?;
+    if response.status != StatusCode::NOT_FOUND {
+        return Ok(response);
     }
-    let all: Events = response.json()?;
-    if options.is_json() {
-        output::json(&all);
-    } else {
-        print(&all.events);
+    // During an upgrade, another member may have the route.
+    for url in client.all_urls().await {
+        if let Ok(response) = client.send_to(&url, request.clone()).await
+            && response.status.is_success()
+        {
+            return Ok(response);
+        }
     }
-    for Missing { name, error } in all.missing {
-        errln!("Warning: the events of {name} are missing, because {error}");
-    }
-    Ok(())
+    let message = "this command needs a quorate server that is newer than 0.4.0";
+    Err(Error::new(message).with_exit(exit::REQUEST_FAILED))
 }
 
 fn print(events: &[Event]) {
