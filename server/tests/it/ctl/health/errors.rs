@@ -10,6 +10,7 @@ use super::super::Running;
 use super::{Lab, Service};
 use crate::support::authority::Authority;
 use crate::support::cluster::Cluster;
+use crate::support::ctl::with_cluster;
 use crate::support::files::testdata;
 use crate::support::programs::{ctl_program, server_directory, server_program};
 
@@ -146,6 +147,21 @@ impl Lab {
         self.running.remove(&member);
         let log = &self.cluster.log(member)[since..];
         assert!(log.contains(advice), "no {advice:?} in {log}");
+    }
+}
+
+#[tokio::test]
+async fn a_refused_membership_change_is_not_called_an_internal_error() {
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
+    for (line, reason) in [
+        ("member remove m0", "vot"),
+        ("member promote m0", "learner"),
+    ] {
+        let error = ctl.spawn(line).finish().await.stderr;
+        assert!(
+            error.contains(reason) && !error.contains("Internal"),
+            "{error}"
+        );
     }
 }
 

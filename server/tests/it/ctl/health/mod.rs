@@ -7,13 +7,17 @@
 //! with findings. The `health` gate runs the ignored tests.
 
 mod errors;
+mod events;
 mod incidents;
+mod outdated;
 mod outlook;
+mod production;
 mod recent;
 mod scenarios;
 mod signals;
 mod survivors;
 mod table;
+mod tls;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
+use tokio::net::TcpSocket;
 use tokio::time::sleep;
 
 use crate::support::assert_contains;
@@ -14,13 +15,13 @@ use crate::support::tls_files::TlsFiles;
 /// These findings take seconds to appear, and each run of quoratectl costs CPU time.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-async fn doctor(ctl: &Ctl, flags: &str) -> String {
+pub(super) async fn doctor(ctl: &Ctl, flags: &str) -> String {
     sleep(POLL_INTERVAL).await;
     let line = format!("doctor --min-free-disk=0 {flags}");
     ctl.spawn(line.trim_end()).finish().await.stdout
 }
 
-async fn await_finding(cluster: &Cluster, ctl: &Ctl, text: &str) {
+pub(super) async fn await_finding(cluster: &Cluster, ctl: &Ctl, text: &str) {
     cluster
         .eventually(text, async || doctor(ctl, "").await.contains(text))
         .await;
@@ -110,7 +111,7 @@ async fn a_stuck_watch_is_named_with_the_limit() {
 }
 
 #[tokio::test]
-async fn a_refused_certificate_is_reported_only_if_the_trusted_ca_has_issued_it() {
+async fn a_refused_certificate_is_a_warning_only_if_the_trusted_ca_has_issued_it() {
     let (mut cluster, files) = (Cluster::new(1, &[]), TlsFiles::new());
     let ctl = Ctl(format!("https://{}", cluster.addresses()[0]));
     let mut flags = files.flags(&[&files.flag("trusted-ca-file", "ca")]);
@@ -193,6 +194,57 @@ async fn top_shows_the_leader_and_the_share_of_failed_calls() {
     assert_contains(&ctl.ok("top").await, "Leader: m0. Errors: 0.0%.");
     ctl.rejects("put /a/2 1", "space exceeded").await;
     assert!(!ctl.ok("top").await.contains("Errors: 0.0%"));
+}
+
+#[tokio::test]
+async fn seconds_of_history_are_a_note() {
+    let (cluster, ctl) = with_cluster(1, &["--history-events=4"]).await;
+    ctl.ok("put /busy 1").await;
+    assert!(!doctor(&ctl, "").await.contains("history:"));
+    let is_noted = async || {
+        ctl.ok("put /busy 1").await;
+        doctor(&ctl, "")
+            .await
+            .contains("note  history: history reaches back less than")
+    };
+    cluster.eventually("a note", is_noted).await;
+    assert_contains(&doctor(&ctl, "").await, "--history-events=4");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_log_on_tmpfs_is_a_note() {
+    let memory = tempfile::tempdir_in("/dev/shm").expect("a directory");
+    let flag = format!("--wal-dir={}", memory.path().display());
+    let (cluster, ctl) = with_cluster(1, &[&flag]).await;
+    await_finding(
+        &cluster,
+        &ctl,
+        "note  disk: the data or the log of m0 is on tmpfs",
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn a_peer_port_without_tcp_is_a_note_until_it_opens() {
+    let mut cluster = Cluster::new(2, &[]);
+    // A socket that is bound but does not listen refuses connections, as a firewall may.
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_reuseaddr(true).expect("an option");
+    socket.bind(cluster.peer_address(1)).expect("a free port");
+    socket.set_reuseaddr(false).expect("an option");
+    cluster.run_all();
+    let ctl = Ctl::new(&cluster.addresses());
+    await_finding(
+        &cluster,
+        &ctl,
+        "note  peers: m0 cannot reach the peer port of m1",
+    )
+    .await;
+    socket.set_reuseaddr(true).expect("an option");
+    let _listener = socket.listen(64).expect("a listener");
+    let is_cleared = async || !doctor(&ctl, "").await.contains("over TCP");
+    cluster.eventually("its end", is_cleared).await;
 }
 
 async fn has_event(ctl: &Ctl, text: &str) -> bool {

@@ -271,6 +271,29 @@ fn noted(reports: Vec<Report>) -> String {
 }
 
 #[test]
+fn a_member_without_fingerprints_is_a_note() {
+    let reports = || {
+        let mut older = report("b", "{}", "");
+        older.member.client_urls = vec!["https://b".into()];
+        vec![
+            report("a", r#"{"trust": {"client": {"caCount": 2}}}"#, ""),
+            older,
+        ]
+    };
+    assert!(problems(reports()).is_empty());
+    assert!(noted(reports()).contains("revocation lists of b were not compared"));
+}
+
+#[test]
+fn the_member_list_of_corrupt_logs_is_doubted() {
+    let corrupt = r#"{"leader": null, "repairing": true, "lastMembers": ["a", "b", "c"]}"#;
+    let mut reports = ["a", "b", "c"].map(|id| report(id, corrupt, ""));
+    reports[2].state = State::Unstarted;
+    let mut fixes = problems(reports.into()).into_iter().filter_map(|it| it.fix);
+    assert!(fixes.any(|it| it.fix.contains("if it was removed or replaced")));
+}
+
+#[test]
 fn a_rule_is_a_note_unless_it_refuses_nearly_everything() {
     for (limit, admitted, refused, warnings) in [
         ("prefix-quota", 0, 1, 0),

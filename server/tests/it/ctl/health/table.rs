@@ -142,7 +142,7 @@ pub(super) const STATES: &[State] = &[
         .seen(&["leader", "peers"]),
     state("a member refuses its peers", Service::Partial,
         &[("member", Failure, Wait), ("peers", Failure, RepairPeerLink)])
-        .seen(&["leader", "peers"]),
+        .warns("trust", CorrectSettings).seen(&["leader", "peers"]),
     state("an upgrade is unfinished", Service::Full, &[("format", Warning, Upgrade)]),
 
     state("the disk is full", Service::None, &[("disk", Failure, FreeDisk)]),
