@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::job::Job;
 use crate::options::Options;
 use crate::output::{self, errln, outln};
-use crate::select::V3_EXPORTS;
+use crate::output_flags::V3_EXPORTS;
 use crate::signals::Signals;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,6 +8,10 @@ use clap::{Arg, ArgAction, Command};
 use crate::error::{Error, Result};
 use crate::options::{Options, WRITE_OUT};
 
+/// The shell lines that select v3, whatever a command's output flags are. etcd's etcdctl warns of
+/// unknown variables with its prefix, so the second has ours.
+pub(crate) const V3_EXPORTS: &str = "export ETCDCTL_API=3\nexport QUORATECTL_STRICT_OUTPUT=true";
+
 /// Accepts `-w` after any command, with any format: see [`check_in_v2`]. Also accepts `--hex`,
 /// which `snapshot` ignores in v3 too, but which would choose etcd's file format.
 pub(crate) fn added_to_v2(command: Command) -> Command {

@@ -16,10 +16,6 @@ use crate::program::{is_drop_in, program_name};
 use crate::v3_flags::V3Flags;
 use crate::{go_flags, help, output_flags, v3};
 
-/// The shell lines that select v3, whatever a command's output flags are. etcd's etcdctl warns of
-/// unknown variables with its prefix, so the second has ours.
-pub(crate) const V3_EXPORTS: &str = "export ETCDCTL_API=3\nexport QUORATECTL_STRICT_OUTPUT=true";
-
 type Parsed<T> = std::result::Result<T, clap::Error>;
 
 pub(crate) struct Invocation {
