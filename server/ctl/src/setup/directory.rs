@@ -1,50 +1,46 @@
 //! The directory that `init` creates. Its files are its only state.
 //!
-//! | Folder | Holds |
+//! | Path | Holds |
 //! |---|---|
-//! | `ca/1`, `ca/2`, … | A *generation* of the two CAs. All are trusted, and the last signs |
+//! | `ca/1`, `ca/2`, … | A *generation* of the two CAs. All are trusted, and the last renews |
 //! | `ca/1.retired` | One that is no longer trusted |
+//! | `ca/issued/NAME`, `ca/revoked` | Copies of the certificates; see [`super::issued`] |
+//! | `ca/settings.yaml` | The options of `init` and `cert update` |
 //! | A member's name | `quorate.yaml`, `server.*`, `peer.*` and the certificates of both CAs |
 //! | A client's name | `env`, `client.*` and the certificates of the client CA |
 //!
-//! Files and folders appear whole, so an interrupted `cert` command can be repeated.
+//! A command collects its changes in memory, so that an error changes nothing. Each file then
+//! appears whole and in order, so that `cert update` can finish an interrupted command.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use super::authority::{self, CLIENT, CLIENT_CA, Certificate, PEER, PEER_CA, Role, SERVER};
-use super::member::Member;
+use super::authority::{self, CLIENT_CA, Certificate, PEER_CA};
 use crate::atomic_file::{AtomicFile, in_file};
 use crate::error::{Error, Result};
-use crate::output::double_quoted;
 
 pub(super) const AUTHORITIES: &str = "ca";
-const CONFIGURATION: &str = "quorate.yaml";
 const PRIVATE: u32 = 0o700;
 
-/// The names and contents of files.
-type Files = Vec<(String, String)>;
-
+/// Its methods name a file by the path below the directory.
 pub(super) struct Directory {
     pub(super) path: PathBuf,
+    /// The names and contents of the files that are yet to be written. Reads see them.
+    changes: Vec<(String, String)>,
     /// Keeps two commands from mixing their CAs or keys.
     _lock: File,
 }
 
 impl Directory {
     pub(super) fn create(path: &Path) -> Result<Self> {
-        let mut builder = DirBuilder::new();
-        builder
+        create_folders(path)?;
+        let created = DirBuilder::new()
             .mode(PRIVATE)
-            .recursive(true)
-            .create(path)
-            .map_err(in_file(path))?;
-        builder
-            .recursive(false)
-            .create(path.join(AUTHORITIES))
-            .map_err(in_file(path))?;
+            .create(path.join(AUTHORITIES));
+        created.map_err(in_file(path))?;
         let directory = Self::open(path)?;
         directory.add_generation(1)?;
         Ok(directory)
@@ -59,244 +55,142 @@ impl Directory {
         lock.lock().map_err(in_file(path))?;
         Ok(Self {
             path: path.to_owned(),
+            changes: Vec::new(),
             _lock: lock,
         })
     }
 
-    pub(super) fn members(&self) -> Result<Vec<Member>> {
-        let names = names_in(&self.path)?.into_iter();
-        let files = names.map(|name| self.path.join(name).join(CONFIGURATION));
-        let read = |file: PathBuf| {
-            let text = fs::read_to_string(&file).map_err(in_file(&file))?;
-            let problem = "cannot read the member's name and advertised URLs";
-            Member::from_configuration(&text).ok_or_else(|| in_file(&file)(problem))
-        };
-        files.filter(|it| it.exists()).map(read).collect()
+    pub(super) fn error(&self, file: &str, problem: impl std::fmt::Display) -> Error {
+        in_file(&self.path.join(file))(problem)
     }
 
-    pub(super) fn add_member(&self, member: &Member, configuration: &str) -> Result<()> {
-        let host = member.host.to_string().replace(['[', ']'], "");
-        // The names of loopback serve clients that come through a tunnel.
-        let mut hosts = [&*host, "localhost", "127.0.0.1"]
-            .map(str::to_owned)
-            .to_vec();
-        hosts.sort();
-        hosts.dedup();
-        let mut files = self.new_files(&SERVER, &member.name, &hosts)?;
-        files.extend(self.new_files(&PEER, &member.name, &[host])?);
-        files.push((CONFIGURATION.to_owned(), configuration.to_owned()));
-        create_folder(&self.path.join(&member.name), files)
-    }
-
-    pub(super) fn add_client(&self, name: &str, members: &[Member]) -> Result<()> {
-        let folder = self.path.canonicalize()?.join(name);
-        let mut files = self.new_files(&CLIENT, name, &[])?;
-        files.push(("env".to_owned(), environment(&folder, members)));
-        create_folder(&folder, files)
-    }
-
-    /// Returns the names of the renewed folders. Without `names`, those are all.
-    pub(super) fn renew(&self, names: Vec<String>) -> Result<Vec<String>> {
-        let mut issued = self.issued()?;
-        if let Some(name) = names
-            .iter()
-            .find(|&name| issued.iter().all(|(it, _)| it != name))
-        {
-            return Err(in_file(&self.path)(format!(
-                "there is no member or client {name:?}"
-            )));
+    /// Returns `None` for a missing file.
+    pub(super) fn read(&self, file: &str) -> Result<Option<String>> {
+        if let Some((_, text)) = self.changes.iter().find(|(it, _)| it == file) {
+            return Ok(Some(text.clone()));
         }
-        issued.retain(|(folder, _)| names.is_empty() || names.contains(folder));
-        let (authorities, mut files) = (self.signing()?, Files::new());
-        for (folder, role) in &issued {
-            let [cert_file, key_file] =
-                ["crt", "key"].map(|it| format!("{folder}/{}.{it}", role.name));
-            let old = Certificate::read(&self.path.join(&cert_file))?;
-            // With the same key, a reader never finds a pair that does not match.
-            let key = if fs::exists(self.path.join(&key_file))? {
-                authority::read_key(&self.path.join(key_file))?
-            } else {
-                let key = authority::new_key()?;
-                files.push((key_file, key.serialize_pem()));
-                key
-            };
-            let new = authority::issue(&authorities, role, &old.name, &old.hosts, &key)?;
-            files.push((cert_file, new));
+        match fs::read_to_string(self.path.join(file)) {
+            Ok(text) => Ok(Some(text)),
+            Err(error) if is_missing(error.kind()) => Ok(None),
+            Err(error) => Err(self.error(file, error)),
         }
-        write_all(&self.path, files)?;
-        let mut folders = Vec::from_iter(issued.into_iter().map(|(folder, _)| folder));
-        folders.dedup();
-        Ok(folders)
     }
 
-    pub(super) fn add_authorities(&self) -> Result<()> {
-        if let [only] = self.generations()?[..] {
-            self.add_generation(only.saturating_add(1))?;
-        }
-        self.write_bundles()
+    pub(super) fn certificate(&self, file: &str) -> Result<Certificate> {
+        let text = self
+            .read(file)?
+            .ok_or_else(|| self.error(file, "no such file"))?;
+        Certificate::parse(&text).ok_or_else(|| self.error(file, "not a certificate in PEM"))
     }
 
-    pub(super) fn drop_old_authorities(&self) -> Result<()> {
-        let signing = self.signing()?;
-        for (folder, role) in self.issued()? {
-            let path = self.path.join(format!("{folder}/{}.crt", role.name));
-            let authority = Certificate::read(&signing.join(format!("{}.crt", role.authority)))?;
-            if Certificate::read(&path)?.issuer != authority.name {
-                let problem = "still from the old CA; run `quoratectl cert renew`, and copy it";
-                return Err(in_file(&path)(problem));
-            }
-        }
-        let all = self
-            .generations()?
-            .into_iter()
-            .map(|it| self.generation(it));
-        for old in all.filter(|it| *it != signing) {
-            fs::rename(&old, old.with_extension("retired")).map_err(in_file(&old))?;
-        }
-        self.write_bundles()
-    }
-
-    /// All certificates in use, each with its path in this directory.
-    pub(super) fn certificates(&self) -> Result<Vec<(String, Certificate)>> {
-        let authorities = self.generations()?.into_iter().flat_map(|number| {
-            [CLIENT_CA, PEER_CA].map(|name| format!("{AUTHORITIES}/{number}/{name}.crt"))
+    /// The names in a folder, without the hidden ones that an interrupted command leaves.
+    pub(super) fn names_in(&self, folder: &str) -> Result<BTreeSet<String>> {
+        let changed = self.changes.iter().filter_map(|(file, _)| {
+            let name = Path::new(file).strip_prefix(folder).ok()?.iter().next()?;
+            Some(name.to_str()?.to_owned())
         });
-        let issued = self.issued()?.into_iter();
-        let files =
-            authorities.chain(issued.map(|(folder, role)| format!("{folder}/{}.crt", role.name)));
-        let read = |file: String| Certificate::read(&self.path.join(&file)).map(|it| (file, it));
-        files.map(read).collect()
-    }
-
-    /// The folder and the role of each certificate other than a CA's.
-    fn issued(&self) -> Result<Vec<(String, Role)>> {
-        let mut issued = Vec::new();
-        for folder in names_in(&self.path)?
-            .into_iter()
-            .filter(|it| self.path.join(it).is_dir())
-        {
-            for role in [SERVER, PEER, CLIENT] {
-                let path = self.path.join(format!("{folder}/{}.crt", role.name));
-                if fs::exists(&path).map_err(in_file(&path))? {
-                    issued.push((folder.clone(), role));
-                }
-            }
+        let mut names = BTreeSet::from_iter(changed);
+        let entries = match fs::read_dir(self.path.join(folder)) {
+            Err(error) if is_missing(error.kind()) => return Ok(names),
+            entries => entries.map_err(|error| self.error(folder, error))?,
+        };
+        for entry in entries {
+            names.extend(entry?.file_name().into_string());
         }
-        Ok(issued)
+        names.retain(|name| !name.starts_with('.'));
+        Ok(names)
     }
 
-    fn new_files(&self, role: &Role, name: &str, hosts: &[String]) -> Result<Files> {
-        let key = authority::new_key()?;
-        let certificate = authority::issue(&self.signing()?, role, name, hosts, &key)?;
-        Ok(vec![
-            (format!("{}.key", role.name), key.serialize_pem()),
-            (format!("{}.crt", role.name), certificate),
-            self.bundle(role)?,
-        ])
-    }
-
-    /// The file of the CAs that are trusted for a role.
-    fn bundle(&self, role: &Role) -> Result<(String, String)> {
-        let (name, mut text) = (format!("{}.crt", role.authority), String::new());
-        for number in self.generations()? {
-            let path = self.generation(number).join(&name);
-            // A cut-off file must not spread to the members.
-            Certificate::read(&path)?;
-            text += &fs::read_to_string(&path).map_err(in_file(&path))?;
-        }
-        Ok((name, text))
-    }
-
-    fn write_bundles(&self) -> Result<()> {
-        for (folder, role) in self.issued()? {
-            write_all(&self.path.join(folder), vec![self.bundle(&role)?])?;
+    /// Plans to write a file, unless it already has this text.
+    pub(super) fn write(&mut self, file: &str, text: String) -> Result<()> {
+        if let Some((_, planned)) = self.changes.iter_mut().find(|(it, _)| it == file) {
+            *planned = text;
+        } else if self.read(file)?.as_ref() != Some(&text) {
+            self.changes.push((file.to_owned(), text));
         }
         Ok(())
     }
 
-    fn add_generation(&self, number: u32) -> Result<()> {
-        let mut files = Files::new();
-        for name in [CLIENT_CA, PEER_CA] {
-            let key = authority::new_key()?;
-            files.push((format!("{name}.crt"), authority::create(name, &key)?));
-            files.push((format!("{name}.key"), key.serialize_pem()));
+    /// Writes the planned files, and returns the names of those outside `ca`.
+    pub(super) fn commit(&mut self) -> Result<BTreeSet<String>> {
+        for (file, text) in &self.changes {
+            write_file(&self.path.join(file), text)?;
         }
-        create_folder(&self.generation(number), files)
+        let files = self.changes.drain(..).map(|(file, _)| file);
+        Ok(files
+            .filter(|it| !Path::new(it).starts_with(AUTHORITIES))
+            .collect())
     }
 
-    /// The numbers of the trusted generations, in order. There is at least one.
-    fn generations(&self) -> Result<Vec<u32>> {
-        let path = self.path.join(AUTHORITIES);
-        let mut numbers = Vec::from_iter(names_in(&path)?.iter().flat_map(|it| it.parse::<u32>()));
+    /// The folders of the trusted generations, in order. There is at least one.
+    pub(super) fn generations(&self) -> Result<Vec<String>> {
+        let folder = |number| format!("{AUTHORITIES}/{number}");
+        Ok(self.generation_numbers()?.into_iter().map(folder).collect())
+    }
+
+    /// Creates a generation, unless a change of the CAs is already under way.
+    pub(super) fn begin_ca_change(&self) -> Result<()> {
+        match self.generation_numbers()?[..] {
+            [only] => self.add_generation(only.saturating_add(1)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn retire(&self, generation: &str) -> Result<()> {
+        let path = self.path.join(generation);
+        fs::rename(&path, path.with_extension("retired")).map_err(in_file(&path))
+    }
+
+    fn generation_numbers(&self) -> Result<Vec<u32>> {
+        let names = self.names_in(AUTHORITIES)?;
+        let mut numbers = Vec::from_iter(names.iter().flat_map(|it| it.parse::<u32>()));
         numbers.sort_unstable();
         if numbers.is_empty() {
-            return Err(in_file(&path)("no CA from `quoratectl init` is here"));
+            return Err(self.error(AUTHORITIES, "no CA from `quoratectl init` is here"));
         }
         Ok(numbers)
     }
 
-    fn generation(&self, number: u32) -> PathBuf {
-        self.path.join(AUTHORITIES).join(number.to_string())
-    }
-
-    fn signing(&self) -> Result<PathBuf> {
-        Ok(self.generation(self.generations()?.pop().unwrap_or_default()))
+    /// The folder appears with all of its files.
+    fn add_generation(&self, number: u32) -> Result<()> {
+        let parent = self.path.join(AUTHORITIES);
+        let temporary = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(PRIVATE))
+            .tempdir_in(&parent)
+            .map_err(in_file(&parent))?;
+        for name in [CLIENT_CA, PEER_CA] {
+            let (key, path) = (authority::new_key()?, temporary.path().join(name));
+            write_file(&path.with_extension("crt"), &authority::create(name, &key)?)?;
+            write_file(&path.with_extension("key"), &key.serialize_pem())?;
+        }
+        fs::rename(temporary.path(), parent.join(number.to_string())).map_err(in_file(&parent))?;
+        File::open(parent)?.sync_all().map_err(Error::from)
     }
 }
 
-fn environment(folder: &Path, members: &[Member]) -> String {
-    let folder = double_quoted(&folder.to_string_lossy());
-    let endpoints = Vec::from_iter(members.iter().map(Member::client_url)).join(",");
-    let endpoints = double_quoted(&endpoints);
-    format!(
-        r#"# For quoratectl and etcdctl. In bash and zsh, it also works in a copy of this folder.
-quorate_folder={folder}
-if [ -n "${{BASH_SOURCE:-}}${{ZSH_VERSION:-}}" ]; then
-    quorate_folder=$(dirname "$(realpath "${{BASH_SOURCE:-$0}}")")
-fi
-export ETCDCTL_API=3
-export ETCDCTL_ENDPOINTS={endpoints}
-export ETCDCTL_CACERT="$quorate_folder/client-ca.crt"
-export ETCDCTL_CERT="$quorate_folder/client.crt"
-export ETCDCTL_KEY="$quorate_folder/client.key"
-unset quorate_folder
-"#
-    )
+fn is_missing(kind: ErrorKind) -> bool {
+    [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&kind)
 }
 
-/// The sorted names in a folder, without the hidden ones that an interrupted command leaves.
-fn names_in(path: &Path) -> Result<Vec<String>> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(path).map_err(in_file(path))? {
-        names.extend(entry.map_err(in_file(path))?.file_name().into_string());
+fn create_folders(path: &Path) -> Result<()> {
+    if path.is_dir() || path.as_os_str().is_empty() {
+        return Ok(());
     }
-    names.retain(|name| !name.starts_with('.'));
-    names.sort();
-    Ok(names)
+    path.parent().map(create_folders).transpose()?;
+    let created = DirBuilder::new().mode(PRIVATE).recursive(true).create(path);
+    let synced = created.and_then(|()| File::open(path.join(".."))?.sync_all());
+    synced.map_err(in_file(path))
 }
 
-fn create_folder(path: &Path, files: Files) -> Result<()> {
-    if path.symlink_metadata().is_ok() {
-        return Err(in_file(path)("it exists, and nothing is overwritten"));
+/// A new file is private. A replaced one keeps the permissions that the operator has given it.
+fn write_file(path: &Path, text: &str) -> Result<()> {
+    path.parent().map(create_folders).transpose()?;
+    let file = AtomicFile::create(path)?;
+    let mut new = file.temporary.as_file();
+    new.write_all(text.as_bytes()).map_err(in_file(path))?;
+    if let Ok(old) = path.metadata() {
+        new.set_permissions(old.permissions())
+            .map_err(in_file(path))?;
     }
-    let parent = path.with_file_name(".");
-    let temporary = tempfile::Builder::new()
-        .permissions(Permissions::from_mode(PRIVATE))
-        .tempdir_in(&parent)
-        .map_err(in_file(path))?;
-    write_all(temporary.path(), files)?;
-    fs::rename(temporary.path(), path).map_err(in_file(path))?;
-    File::open(parent)?.sync_all().map_err(Error::from)
-}
-
-fn write_all(folder: &Path, files: Files) -> Result<()> {
-    for (name, text) in files {
-        let path = folder.join(name);
-        let mut file = AtomicFile::create(&path)?;
-        file.temporary
-            .write_all(text.as_bytes())
-            .map_err(in_file(&path))?;
-        file.commit()?;
-    }
-    Ok(())
+    file.commit()
 }

@@ -1,14 +1,18 @@
 //! A member's name and address, and its configuration file.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::str::FromStr;
 
 use rustls::pki_types::DnsName;
-use url::{Host, Url};
+use url::Host;
 
-use super::ROOT;
 use super::directory::AUTHORITIES;
+use super::settings::Settings;
+use super::yaml::Yaml;
 use crate::error::Error;
+
+/// The first client. Its certificate names the user who has the root role.
+pub(super) const ROOT: &str = "root";
 
 const CLIENT_PORT: u16 = 2379;
 const CLIENT_PORT_MAX: u16 = u16::MAX - 1;
@@ -62,19 +66,34 @@ impl FromStr for Member {
 
 impl Member {
     /// Reads what [`Self::configuration`] has written, and an operator may have edited.
-    pub(super) fn from_configuration(text: &str) -> Option<Self> {
-        let file: serde_json::Value = serde_norway::from_str(text).ok()?;
-        let url = |flag: &str| Url::parse(file[flag].as_str()?.split(',').next()?).ok();
+    pub(super) fn from_configuration(file: &Yaml) -> Option<Self> {
+        let url = |flag: &str| file.urls(flag).ok()?.into_iter().next();
         let peer = url("initial-advertise-peer-urls")?;
         Some(Self {
-            name: file["name"].as_str()?.to_owned(),
+            name: file.get("name").as_str()?.to_owned(),
             host: peer.host()?.to_owned(),
             client_port: url("advertise-client-urls")?.port_or_known_default()?,
             peer_port: peer.port_or_known_default()?,
         })
     }
 
-    pub(super) fn check_beside(&self, others: &[Self]) -> Result<(), Error> {
+    pub(super) fn check_beside(
+        &self,
+        others: &[Self],
+        metrics_port: Option<u16>,
+    ) -> Result<(), Error> {
+        if let Some(port) = metrics_port
+            && ([self.client_port, self.peer_port].contains(&port)
+                || others
+                    .iter()
+                    .any(|it| it.host == self.host && it.name != self.name))
+        {
+            return Err(Error::new(format!(
+                "--metrics-port {port} would be used twice on {}; it needs a port and a host for \
+                 each member. Otherwise set listen-metrics-urls in each quorate.yaml",
+                self.host
+            )));
+        }
         for other in others {
             let (name, host) = (&other.name, &other.host);
             if name.eq_ignore_ascii_case(&self.name) {
@@ -99,14 +118,36 @@ impl Member {
         format!("https://{}:{}", self.host, self.peer_port)
     }
 
+    /// Whether its address is public, and not one of this machine. In a cloud, no interface has it.
+    pub(super) fn may_be_behind_nat(&self) -> bool {
+        let is_absent = |address| UdpSocket::bind((address, 0)).is_err();
+        self.address()
+            .is_some_and(|it| is_public(it) && is_absent(it))
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        match self.host {
+            Host::Domain(_) => None,
+            Host::Ipv4(address) => Some(address.into()),
+            Host::Ipv6(address) => Some(address.to_canonical()),
+        }
+    }
+
+    fn is_on_loopback(&self) -> bool {
+        self.host == Host::Domain("localhost") || self.address().is_some_and(|it| it.is_loopback())
+    }
+
     /// It names no data directory, so that a service's default applies. `state` is the value of
     /// `--initial-cluster-state`.
-    pub(super) fn configuration(&self, all: &[Self], state: &str) -> String {
-        let listen = match &self.host {
-            // On its own machine, a host name often resolves to loopback.
-            Host::Domain(name) if name != "localhost" => "0.0.0.0".to_owned(),
-            Host::Domain(_) | Host::Ipv4(_) | Host::Ipv6(_) => self.host.to_string(),
+    pub(super) fn configuration(&self, all: &[Self], state: &str, settings: &Settings) -> String {
+        // On its own machine, a host name often resolves to loopback.
+        let has_name = self.address().is_none() && !self.is_on_loopback();
+        let listen = match settings.listen_all || has_name || self.may_be_behind_nat() {
+            true => "0.0.0.0".to_owned(),
+            false => self.host.to_string(),
         };
+        let metrics = |port| format!("listen-metrics-urls: http://{listen}:{port}\n");
+        let metrics = settings.metrics_port.map(metrics).unwrap_or_default();
         let members = all
             .iter()
             .map(|it| format!("{}={}", it.name, it.peer_url()));
@@ -126,7 +167,7 @@ listen-peer-urls: https://{listen}:{peer_port}
 initial-advertise-peer-urls: {peer_url}
 initial-cluster: {members}
 initial-cluster-state: {state}
-client-transport-security:
+{metrics}client-transport-security:
   cert-file: server.crt
   key-file: server.key
   trusted-ca-file: client-ca.crt
@@ -139,6 +180,47 @@ peer-transport-security:
 "#
         )
     }
+}
+
+fn is_public(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(it) => {
+            // Carriers and VPNs use these ranges as private ones (RFC 6598, RFC 2544).
+            let is_shared = matches!(it.octets(), [100, 64..128, ..] | [198, 18 | 19, ..]);
+            !(it.is_private() || it.is_loopback() || it.is_link_local() || is_shared)
+        }
+        IpAddr::V6(it) => matches!(it.segments(), [0x2000..0x4000, ..]),
+    }
+}
+
+/// Warnings about members that were probably meant otherwise.
+pub(super) fn doubts(members: &[Member]) -> Vec<String> {
+    let mut doubts = Vec::new();
+    for member in members {
+        let Member { name, host, .. } = member;
+        if name.parse::<IpAddr>().is_ok() && member.address().is_none() {
+            doubts.push(format!(
+                "{name} is taken as a name; did you mean {host}={name}?"
+            ));
+        }
+        if member.client_port == CLIENT_PORT + 1 {
+            doubts.push(format!(
+                "{name} gets 2380 for clients and 2381 for peers; leave out the port for the usual \
+                 2379 and 2380"
+            ));
+        }
+        if member.is_on_loopback() && !members.iter().all(Member::is_on_loopback) {
+            doubts.push(format!(
+                "members on other machines cannot reach {name} at {host}"
+            ));
+        }
+        if member.address().is_some_and(|it| it.is_multicast()) {
+            doubts.push(format!(
+                "{name} cannot serve on the multicast address {host}"
+            ));
+        }
+    }
+    doubts
 }
 
 /// A name becomes a folder, a common name, and a word in commands.
@@ -171,7 +253,9 @@ mod tests {
         ] {
             let member: Member = text.parse().expect(text);
             assert_eq!(member.peer_url(), peer_url);
-            let file = member.configuration(std::slice::from_ref(&member), "new");
+            let file =
+                member.configuration(std::slice::from_ref(&member), "new", &Settings::default());
+            let file = Yaml::parse(file).expect(text);
             assert_eq!(Member::from_configuration(&file), Some(member));
         }
         let invalid = "a a= ../a=h root=h ca=h a=0.0.0.0 a=10.0.1 a=h:0 a=h:65535 a=$(h) a=h,b=g";

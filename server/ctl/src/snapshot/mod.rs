@@ -1,5 +1,6 @@
 //! `snapshot save`, `status`, `restore` and `convert`.
 
+mod configuration;
 pub(crate) mod convert;
 pub(crate) mod download;
 pub(crate) mod input;

@@ -4,7 +4,7 @@
 //! wrong owner. Files of root in the service's own directory therefore stay unreadable.
 
 use std::ffi::OsStr;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, fchown};
@@ -17,19 +17,24 @@ use crate::error::{Error, Result};
 use crate::output::errln;
 
 /// The owner of the data directory before the restore, or else of its nearest existing ancestor.
+/// If that is root, it is the service's user.
 pub(crate) struct Owner {
     /// Held open, because its owner could replace a path below it with a link at any time.
     directory: File,
     uid: u32,
     gid: u32,
+    reason: &'static str,
     data_dir: PathBuf,
     /// The first missing directory on the way to the data directory.
     created: Option<PathBuf>,
 }
 
 impl Owner {
-    /// Returns `None` unless this process is root's and the directory is another user's.
-    pub(crate) fn before_restore(data_dir: &Path) -> Result<Option<Self>> {
+    /// Returns `None` unless this process is root's and the data is for another user.
+    pub(crate) fn before_restore(
+        data_dir: &Path,
+        service_user: Option<&str>,
+    ) -> Result<Option<Self>> {
         if !rustix::process::geteuid().is_root() {
             return Ok(None);
         }
@@ -40,10 +45,18 @@ impl Owner {
         let directory = File::open(existing).map_err(in_file(existing))?;
         let metadata = directory.metadata().map_err(in_file(existing))?;
         let created = data_dir.iter().nth(existing.iter().count());
-        Ok((metadata.uid() != 0).then_some(Self {
+        let (ids, reason) = match metadata.uid() {
+            0 => (service_user.and_then(ids_of), "runs the service"),
+            uid => (Some((uid, metadata.gid())), "owns the enclosing directory"),
+        };
+        let Some((uid, gid)) = ids else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
             directory,
-            uid: metadata.uid(),
-            gid: metadata.gid(),
+            uid,
+            gid,
+            reason,
             created: created.map(PathBuf::from),
             data_dir,
         }))
@@ -53,7 +66,7 @@ impl Owner {
         let (uid, gid, path) = (self.uid, self.gid, self.data_dir.display());
         let result = match &self.created {
             Some(name) => self.change(&self.directory, name.as_os_str()),
-            None => self.change_entries(&self.directory),
+            None => self.change(&self.directory, OsStr::new(".")),
         };
         result.map_err(|error| {
             Error::new(format!(
@@ -61,7 +74,10 @@ impl Owner {
                  `chown -R {uid}:{gid}` on {path} before starting the server"
             ))
         })?;
-        errln!("The restored files belong to user {uid}, who owns the enclosing directory");
+        errln!(
+            "The restored files belong to user {uid}, who {}",
+            self.reason
+        );
         Ok(())
     }
 
@@ -89,4 +105,15 @@ impl Owner {
         }
         fchown(&file, Some(self.uid), Some(self.gid))
     }
+}
+
+/// The user and group ID of a local user. If the user does not exist yet, the service's first start
+/// creates it, and gives it the default directory.
+fn ids_of(user: &str) -> Option<(u32, u32)> {
+    let users = fs::read_to_string("/etc/passwd").ok()?;
+    let entry = users
+        .lines()
+        .find(|it| it.split(':').next() == Some(user))?;
+    let mut ids = entry.split(':').skip(2).map(|it| it.parse().ok());
+    Some((ids.next()??, ids.next()??))
 }

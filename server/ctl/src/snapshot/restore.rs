@@ -18,6 +18,7 @@ use quorate_core::store::backup::{Record, safe_index};
 use quorate_runtime::RestoreOptions;
 use serde_json::json;
 
+use super::configuration::Configuration;
 use super::input::Input;
 use super::ownership::Owner;
 use super::stdin;
@@ -48,6 +49,11 @@ pub(crate) struct Restore {
     at: Option<Point>,
     #[command(flatten)]
     read: ReadOptions,
+    /// Take the data directory, its owner and the members from this member's configuration, such
+    /// as /etc/quorate/quorate.yaml
+    #[arg(long, value_name = "FILE")]
+    #[arg(conflicts_with_all = ["name", "initial_cluster", "initial_advertise_peer_urls"])]
+    config_file: Option<PathBuf>,
     /// The directory to create; it must be empty or missing [default: NAME.quorate, or NAME.etcd
     /// under the name etcdutl]
     #[arg(long, value_name = "DIR", value_parser = path_or_empty())]
@@ -89,6 +95,14 @@ impl Restore {
         if self.wal_dir.is_some() {
             errln!("Warning: ignoring --wal-dir; the server moves the WAL to its own --wal-dir");
         }
+        let configuration = self
+            .config_file
+            .as_deref()
+            .map(Configuration::read)
+            .transpose()?;
+        if let Some(configuration) = &configuration {
+            check_unused(self.data_dir.get_or_insert(configuration.data_dir.clone()))?;
+        }
         let data_dir = self.data_dir()?;
 
         let source = self.file.clone().or(self.from.clone().map(PathBuf::from));
@@ -127,7 +141,8 @@ impl Restore {
                 highest = highest.max(revision.unsigned_abs());
             }
         });
-        let owner = Owner::before_restore(&data_dir)?;
+        let owner =
+            Owner::before_restore(&data_dir, configuration.as_ref().and_then(|it| it.user))?;
         quorate_runtime::restore(&data_dir, restore, records)
             .map_err(|error| Error::new(format!("cannot restore {}: {error}", source.display())))?;
         if program_name() != "quoratectl" {
@@ -142,6 +157,12 @@ impl Restore {
         } else {
             let keys = output::counted(keys, "key");
             outln!("Restored {keys} to {data_dir}; the index continues above {index}");
+            if let Some(Configuration { members, .. }) = configuration
+                && members.len() > 1
+            {
+                let members = output::printable(&members.join(", "));
+                outln!("The cluster serves once each of {members} is restored and started.");
+            }
         }
         Ok(())
     }
@@ -218,6 +239,17 @@ impl Restore {
         cluster.check_founders().map_err(Error::new)?;
         Ok(Some(cluster.members))
     }
+}
+
+/// Fails before the backup is read. The restore checks again, while it holds the directory's lock.
+fn check_unused(data_dir: &Path) -> Result<()> {
+    if quorate_runtime::is_formatted(data_dir) {
+        return Err(in_file(data_dir)(
+            "it holds a member's data, which a restore never overwrites; stop the member and its \
+             service, and move the files in this directory away",
+        ));
+    }
+    Ok(())
 }
 
 /// `from` is the higher of the backup's index and revision.

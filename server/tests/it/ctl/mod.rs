@@ -15,6 +15,7 @@ mod one_cluster;
 pub(crate) mod purge;
 mod selection;
 mod setup;
+mod setup_update;
 mod undo;
 mod undo_model;
 mod usage;

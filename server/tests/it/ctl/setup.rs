@@ -1,4 +1,4 @@
-//! Tests of `init` and `cert`. `tests/faults/secure_cluster.py` follows the manual with them.
+//! Tests of `init` and `cert`. `tests/life` follows the manual with them.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

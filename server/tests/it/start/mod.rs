@@ -2,5 +2,7 @@
 
 mod addresses;
 mod directories;
+mod environment;
 mod folders;
+mod life;
 mod recoveries;

@@ -1,0 +1,97 @@
+//! `init`: creates the directory of a cluster. Repeated with the same members, it updates it.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use clap::Args;
+
+use super::cert;
+use super::directory::Directory;
+use super::folders::{CONFIGURATION, Folder};
+use super::member::{self, Member, ROOT};
+use super::report::{Report, START, placement, quoted};
+use super::settings::{Flags, Settings};
+use super::update::{Purpose, Update};
+use crate::atomic_file::in_file;
+use crate::doubts;
+use crate::error::Result;
+use crate::options::Options;
+
+#[derive(Args)]
+pub(crate) struct Init {
+    /// The directory to create. If it already has these members, it is updated
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// The members. HOST:PORT sets the client port, and the peer port is the next [default: 2379]
+    #[arg(required = true, value_name = "NAME=HOST")]
+    members: Vec<Member>,
+    #[command(flatten)]
+    flags: Flags,
+    /// Listen on all addresses, also with a private one: for containers and NAT
+    #[arg(long)]
+    listen_all: bool,
+}
+
+impl Init {
+    pub(crate) fn run(self, options: &Options) -> Result<()> {
+        let (path, members) = (&self.directory, &self.members);
+        for (position, member) in members.iter().enumerate() {
+            member.check_beside(&members[..position], self.flags.metrics_port)?;
+        }
+        if path.to_string_lossy().parse::<Member>().is_ok() {
+            doubts::warn([format!(
+                "{0} is taken as the directory, and is not a member; did you mean `quoratectl init \
+                 cluster {0} …`?",
+                path.display()
+            )]);
+        }
+        doubts::warn(member::doubts(members));
+        match fs::read_dir(path).map(|mut it| it.next()) {
+            Ok(Some(_)) => self.repeat(options),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(in_file(path)(error)),
+            Ok(None) | Err(_) => self.create(options),
+        }
+    }
+
+    fn create(&self, options: &Options) -> Result<()> {
+        let (mut directory, mut settings) =
+            (Directory::create(&self.directory)?, Settings::default());
+        settings.apply(&self.flags);
+        settings.listen_all = self.listen_all;
+        settings.write(&mut directory)?;
+        cert::add_client_key(&mut directory, ROOT)?;
+        let mut text = "Copy each member's folder to its host, and open these ports:\n".to_owned();
+        for member in &self.members {
+            let configuration = member.configuration(&self.members, "new", &settings);
+            directory.write(&format!("{}/{CONFIGURATION}", member.name), configuration)?;
+            text += &placement(&directory, member, &settings);
+        }
+        let changed = Update::run(&mut directory, Purpose::Update)?;
+        let lifetime = match settings.lifetime() {
+            it if it.whole_days() == 365 => "a year".to_owned(),
+            it => it.to_string(),
+        };
+        text += &format!(
+            "{START}\nOnce all members run:\n  . {}\n  quoratectl status\n\
+             Keep {} private: it has the CA keys, which `quoratectl cert renew` needs within \
+             {lifetime}.",
+            quoted(&directory, "root/env"),
+            quoted(&directory, "")
+        );
+        Report { text, changed }.print(&directory, options)
+    }
+
+    fn repeat(&self, options: &Options) -> Result<()> {
+        let problem = "not empty, and nothing is overwritten; see `quoratectl cert --help`";
+        let refusal = || in_file(&self.directory)(problem);
+        let mut directory = Directory::open(&self.directory).map_err(|_| refusal())?;
+        let members = Folder::members(&directory)?;
+        if members.len() != self.members.len()
+            || !members.iter().all(|it| self.members.contains(it))
+            || self.listen_all && !Settings::read(&directory)?.listen_all
+        {
+            return Err(refusal());
+        }
+        cert::update(&mut directory, &self.flags, None)?.print(&directory, options)
+    }
+}

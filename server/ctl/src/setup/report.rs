@@ -1,0 +1,119 @@
+//! The output of `init` and `cert`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::json;
+use time::OffsetDateTime;
+
+use super::authority::{CLIENT_CA, Certificate, PEER_CA};
+use super::directory::Directory;
+use super::folders::Folder;
+use super::member::Member;
+use super::settings::Settings;
+use crate::error::Result;
+use crate::options::Options;
+use crate::output::{self, double_quoted, outln, printable_lines};
+
+pub(super) const START: &str = "\
+Start it in that folder:
+  quorate --config-file quorate.yaml
+Or, with the packaged unit. If it has run by hand, stop it; the first line then moves its data:
+  test ! -d *.quorate || sudo mv -T *.quorate /var/lib/quorate &&
+    sudo install -D -g quorate -m 640 -t /etc/quorate *.cr[lt] *.key quorate.yaml*
+  echo QUORATE_CONFIG_FILE=/etc/quorate/quorate.yaml | sudo tee -a /etc/default/quorate
+  sudo systemctl enable --now --no-block quorate";
+
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) text: String,
+    /// The files of members and clients that the command has written.
+    pub(super) changed: BTreeSet<String>,
+}
+
+impl Report {
+    /// Appends the changed folders to the text, except for a `new` one.
+    pub(super) fn with_changes(mut self, directory: &Directory, new: Option<&str>) -> Self {
+        let mut folders = BTreeMap::<_, Vec<_>>::new();
+        for (folder, file) in self.changed.iter().filter_map(|it| it.split_once('/')) {
+            folders.entry(folder).or_default().push(file);
+        }
+        folders.retain(|&it, _| Some(it) != new);
+        if !folders.is_empty() {
+            self.text += "\nCopy these folders again:";
+        }
+        for (folder, files) in folders {
+            self.text += &format!("\n  {}: {}", quoted(directory, folder), files.join(", "));
+        }
+        self
+    }
+
+    pub(super) fn print(&self, directory: &Directory, options: &Options) -> Result<()> {
+        if options.is_json() {
+            let certificates = certificates(directory)?.into_iter().map(|(file, it)| {
+                json!({ "file": file, "issuer": it.issuer, "expires": it.expiry.unix_timestamp() })
+            });
+            let certificates = Vec::from_iter(certificates);
+            output::json(&json!({ "certificates": certificates, "changed": self.changed }));
+        } else {
+            outln!("{}", printable_lines(&self.text));
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn list(directory: &Directory) -> Result<()> {
+    let rows = certificates(directory)?.into_iter().map(|(file, it)| {
+        let left = it.expiry - OffsetDateTime::now_utc();
+        let days = match left.is_positive() {
+            true => left.whole_days().to_string(),
+            false => "expired".to_owned(),
+        };
+        vec![file, it.expiry.date().to_string(), days, it.issuer]
+    });
+    output::table(
+        &["FILE", "EXPIRES", "DAYS LEFT", "ISSUER"],
+        &Vec::from_iter(rows),
+    );
+    Ok(())
+}
+
+/// All certificates in use, each with its path in the directory.
+fn certificates(directory: &Directory) -> Result<Vec<(String, Certificate)>> {
+    let mut files = Vec::new();
+    for generation in directory.generations()? {
+        files.extend([CLIENT_CA, PEER_CA].map(|name| format!("{generation}/{name}.crt")));
+    }
+    let (folders, _) = Folder::read_all(directory)?;
+    for folder in folders {
+        let wanted = folder.roles.iter().map(|it| folder.file(it.name, "crt"));
+        files.extend(wanted.filter(|it| directory.path.join(it).exists()));
+    }
+    let read = |file: String| directory.certificate(&file).map(|it| (file, it));
+    files.into_iter().map(read).collect()
+}
+
+pub(super) fn placement(directory: &Directory, member: &Member, settings: &Settings) -> String {
+    let (folder, host) = (quoted(directory, &member.name), &member.host);
+    let (clients, peers) = (member.client_port, member.peer_port);
+    let mut line =
+        format!("  {folder} to {host}: TCP {clients} for clients, TCP and UDP {peers} for members");
+    if let Some(port) = settings.metrics_port {
+        line += &format!(", TCP {port} only for Prometheus");
+    }
+    if member.may_be_behind_nat() {
+        line +=
+            "\n    It listens on all addresses, since a cloud gives a public one to no interface.";
+    }
+    line + "\n"
+}
+
+/// A path in the directory, as a word for a shell.
+pub(super) fn quoted(directory: &Directory, name: &str) -> String {
+    let path = directory.path.join(name).display().to_string();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+    if path.chars().all(is_plain) {
+        path
+    } else {
+        double_quoted(&path)
+    }
+}

@@ -1,0 +1,194 @@
+//! Tests of how `cert` keeps the directory of `init` up to date.
+
+use std::fs;
+use std::process::Command;
+
+use quorate_runtime::tls::{PemFile, Verifier, verify_host};
+use rustls::pki_types::CertificateDer;
+
+use crate::support::files::files;
+use crate::support::harness::Scratch;
+use crate::support::programs::ctl_program;
+
+const INIT: &str = "ctl init . a=10.0.0.1 b=10.0.0.2 c=10.0.0.3";
+
+/// Turns a new directory into what 0.5.0 would have written.
+const AS_IN_0_5_0: &str = "rm -r ca/issued ca/settings.yaml; sed -i '/maintains/d' root/env";
+
+struct Directory(Scratch);
+
+impl Directory {
+    fn after(script: &str) -> Self {
+        let directory = Self(Scratch::new());
+        directory.sh(script);
+        directory
+    }
+
+    /// Returns both outputs of a script, which must succeed. `ctl` is quoratectl.
+    fn sh(&self, script: &str) -> String {
+        let output = Command::new("sh")
+            .args([
+                "-ec",
+                &format!("exec 2>&1; ctl() {{ \"$0\" \"$@\"; }}; {script}"),
+            ])
+            .arg(ctl_program())
+            .current_dir(self.0.join(""))
+            .output()
+            .expect("a shell");
+        let text = String::from_utf8(output.stdout).expect("text");
+        assert!(output.status.success(), "{script}: {text}");
+        text
+    }
+
+    fn prints(&self, script: &str, expected: &str) {
+        let text = self.sh(script);
+        assert!(text.contains(expected), "{script}: {text}");
+    }
+
+    fn changes_nothing(&self, script: &str, expected: &str) {
+        let before = files(&self.0.join(""));
+        self.prints(script, expected);
+        assert!(files(&self.0.join("")) == before, "{script}");
+    }
+
+    fn has(&self, file: &str, text: &str) -> bool {
+        fs::read_to_string(self.0.join(file))
+            .expect(file)
+            .contains(text)
+    }
+
+    fn pem(&self, file: &str) -> PemFile {
+        PemFile::read(&self.0.join(file)).expect(file)
+    }
+
+    fn chain(&self, file: &str) -> Vec<CertificateDer<'static>> {
+        self.pem(file).certificates().expect(file)
+    }
+
+    fn covers(&self, file: &str, host: &str) -> bool {
+        verify_host(&self.chain(file)[0], host).is_ok()
+    }
+
+    fn is_revoked(&self, file: &str) -> bool {
+        let verifier = Verifier::new(&self.pem("a/client-ca.crt")).expect("a CA");
+        let verifier = verifier.with_crls(Some(&self.pem("a/client-ca.revoked.crl")));
+        verifier.expect("lists").has_revoked(&self.chain(file))
+    }
+}
+
+#[test]
+fn certificates_follow_the_configuration_and_the_options() {
+    let init = format!("{INIT} --hosts LB.test,fd00::0:1 --lifetime 10d --metrics-port 2381");
+    let directory = Directory::after(&init);
+    directory.changes_nothing(&init, "Nothing has changed");
+    directory.sh("ctl cert add . d=10.0.0.4");
+    assert!(directory.covers("d/server.crt", "lb.test"));
+    assert!(directory.has("d/quorate.yaml", "metrics-urls: http://10.0.0.4:2381"));
+    assert_eq!(directory.sh("ctl cert list . | grep -c ' 9 '"), "9\n");
+
+    for command in ["update", "renew"] {
+        directory.sh(&format!(
+            "sed -i '/^advertise/s|$|,https://{command}.test:1|' a/quorate.yaml
+             rm b/*.crt c/peer.key root/*; ctl cert {command} ."
+        ));
+        assert!(directory.covers("a/server.crt", &format!("{command}.test")));
+        assert_eq!(directory.sh("ls b/* c/* root/* | wc -l"), "18\n");
+        let key = directory.pem("c/peer.key");
+        assert!(directory.pem("c/peer.crt").with_key(&key).is_ok());
+        directory.changes_nothing("ctl cert update .", "Nothing has changed");
+    }
+    directory.prints("ctl cert update . --hosts ''", "./d: server.crt\n");
+    assert!(!directory.covers("d/server.crt", "lb.test"));
+}
+
+#[test]
+fn a_replacement_reaches_all_lists_and_keeps_the_operators_edits() {
+    for origin in [":", AS_IN_0_5_0] {
+        let directory = Directory::after(&format!("{INIT}; ctl cert add . app; {origin}"));
+        directory.sh("echo '# mine' | tee -a a/quorate.yaml root/env
+             sed -i '/^export ETCDCTL_ENDPOINTS/s|=.*|=https://lb.test|' app/env
+             ctl init .other x=h; cat .other/x/client-ca.crt >>a/client-ca.crt
+             rm -r c; ctl cert add . d=10.0.0.4");
+        for file in ["a/quorate.yaml", "root/env"] {
+            assert!(directory.has(file, "10.0.0.4") && !directory.has(file, "10.0.0.3"));
+            assert!(directory.has(file, "# mine"));
+        }
+        assert!(directory.has("app/env", "=https://lb.test\n"));
+        directory.changes_nothing("ctl cert update .", "app/env keeps its edited");
+        directory.sh("ctl cert new-ca .");
+        assert_eq!(directory.chain("a/client-ca.crt").len(), 3);
+    }
+}
+
+#[test]
+fn the_first_members_wait_neither_for_an_added_one_nor_for_a_standby() {
+    let directory = Directory::after(&format!("{INIT}; ctl cert add . d=10.0.0.4"));
+    directory.prints("ctl cert add . s=10.0.1.1 --standby", ":2380 --learner\n");
+    assert!(!directory.has("a/quorate.yaml", "d="));
+    directory.sh("ctl cert update .");
+    assert!(directory.has("a/quorate.yaml", "d=") && !directory.has("a/quorate.yaml", "s="));
+    directory.changes_nothing("! ctl cert update . --standby a,b,c,d,s", "every member");
+}
+
+#[test]
+fn an_unusable_configuration_drops_no_member_and_prevents_no_renewal() {
+    let directory = Directory::after(&format!("{INIT}; echo '[' >>c/quorate.yaml"));
+    directory.changes_nothing("! ctl cert update . --hosts h", "c/quorate.yaml");
+    directory.prints("ctl cert renew .", "Warning: ./c/quorate.yaml");
+    assert!(directory.has("a/quorate.yaml", "c=") && directory.covers("c/peer.crt", "10.0.0.3"));
+}
+
+#[test]
+fn a_revocation_covers_every_certificate_of_a_key_during_a_change_of_ca() {
+    let directory = Directory::after(&format!("{INIT}; {AS_IN_0_5_0}"));
+    directory.sh("cp -r root .first; ctl cert new-ca .; ctl cert add . early");
+    // The members may not trust the new CA yet.
+    let issuers = "ctl cert list . | grep client.crt | grep -o '[^ ]*$' | sort -u | wc -l";
+    assert_eq!(directory.sh(issuers), "1\n");
+    directory.sh("ctl cert renew .; cp -r root .second");
+    directory.changes_nothing("! ctl cert revoke . root typo", "no certificate of");
+    directory.changes_nothing("! ctl cert revoke . a/client-ca.crt", "not the certificate");
+    directory.prints("ctl cert revoke . root", "Revoked 2 certificates");
+    directory.sh("! cmp root/client.key .first/client.key");
+    assert!(
+        directory.is_revoked(".first/client.crt") && directory.is_revoked(".second/client.crt")
+    );
+    assert!(!directory.is_revoked("root/client.crt") && !directory.is_revoked("early/client.crt"));
+    directory.changes_nothing("ctl cert update .", "Nothing has changed");
+
+    directory.sh("mv early .early; ctl cert revoke . .early/client.crt; ctl cert drop-old-ca .");
+    assert!(
+        directory.is_revoked(".early/client.crt") && directory.is_revoked(".second/client.crt")
+    );
+}
+
+#[test]
+fn only_a_public_address_or_a_flag_makes_a_member_listen_everywhere() {
+    for (arguments, listen) in [
+        ("a=192.0.2.1", "0.0.0.0"),
+        ("a=2001:db8::1", "0.0.0.0"),
+        ("a=10.0.0.1 --listen-all", "0.0.0.0"),
+        ("a=10.0.0.1", "10.0.0.1"),
+        ("a=100.64.0.1", "100.64.0.1"),
+        ("a=fd00::1", "[fd00::1]"),
+    ] {
+        let line = format!("listen-peer-urls: https://{listen}:2380");
+        assert!(Directory::after(&format!("ctl init . {arguments}")).has("a/quorate.yaml", &line));
+    }
+}
+
+#[test]
+fn an_argument_that_was_meant_otherwise_gets_a_warning_or_an_error() {
+    for (script, text) in [
+        ("ctl init a=h b=g", "is taken as the directory"),
+        ("ctl init . 10.0.0.1=a", "did you mean a=10.0.0.1"),
+        ("ctl init . a=h:2380", "2380 for clients"),
+        ("ctl init . a=localhost b=h", "cannot reach a"),
+        ("ctl init . a=h; ctl cert add . 10.0.0.4", "a user's name"),
+        ("! ctl init . a=h --lifetime 3650", "with a unit"),
+        ("! ctl init . a=h --hosts lb:2379", "without a scheme"),
+        ("! ctl init . a=h --metrics-port 2380", "used twice"),
+    ] {
+        Directory(Scratch::new()).prints(script, text);
+    }
+}
