@@ -438,15 +438,22 @@ gate_corruption_full() {
     timeout 2400 server/tests/faults/corruption.py "$quorate"
 }
 
-gate_secure_cluster() {
-    need tc iproute2
-    need nft nftables
+# QUORATE_CASES has the seeds of the orders, where 0 is the manual's.
+gate_life() {
+    need ip iproute2
     need curl curl
     need openssl openssl
     need etcdctl etcd-client
+    need_prometheus
+    need_release "${release:?}"
     need_server
-    isolate
-    server/tests/faults/secure_cluster.py "$quorate"
+    local seed
+    for seed in ${QUORATE_CASES:-0 1 2 3}; do
+        as_root env PATH="$PATH:/usr/sbin" timeout --kill-after 10 1800 server/tests/life/run \
+            "$quorate" "${old_programs:?}/quorate" --seed "$seed" &>"$scratch/life" ||
+            fail "seed $seed: $(cat "$scratch/life")"
+        grep '^ok life' "$scratch/life"
+    done
 }
 
 gate_networks() {
@@ -530,9 +537,6 @@ gate_manual_examples() {
     server/tests/tour/metrics_page.py "$quorate"
     server/tests/tour/run "$quorate" >"$scratch/tour" 2>&1 || fail "$(cat "$scratch/tour")"
     tail -n 1 "$scratch/tour"
-    timeout 600 server/tests/tour/incidents.py "$quorate" >"$scratch/incidents" 2>&1 ||
-        fail "$(cat "$scratch/incidents")"
-    tail -n 1 "$scratch/incidents"
 }
 
 gate_browser() {

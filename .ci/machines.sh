@@ -49,7 +49,7 @@ in_guest() {
     need_mkfs
     cached qemu-10 qemu_tree
     cached "$guest" guest_tree "$2" "$3"
-    if [ -z "${QUORATE_ARTIFACTS:-}" ]; then
+    if [ -z "${QUORATE_ARTIFACTS:-}" ] && [ ! -d "$artifacts" ]; then
         need_optimized quorate quoratectl
         server/dist/build --binaries "${optimized:?}" --output "$artifacts"
     fi
@@ -63,6 +63,11 @@ container_packages=podman,crun,netavark,nftables,containerd,containernetworking-
 # The upgrade starts at 0.3.0, the last release whose units had a dynamic user.
 gate_machines_systemd() {
     need_dist_tools
+    if [[ the_production_page =~ ${QUORATE_CASES:-} ]]; then
+        need_prometheus
+        in_guest production bookworm libgcc-s1
+        [ -z "${QUORATE_CASES:-}" ] || return 0
+    fi
     cached dist-5c324b6d released_artifacts 5c324b6d
     in_guest systemd bookworm libgcc-s1 "$tools/dist-5c324b6d"
 }

@@ -29,9 +29,9 @@ list_inputs() {
     dist | dist_full) list_files docs/kubernetes.md ;;
     follow) list_files docs/migrating-from-etcd.md ;;
     health) list_files docs/releases.md ;;
-    secure_cluster | encryption) list_files docs/security.md ;;
-    standby) list_files docs/standby.md ;;
-    recipes) list_files docs/recipes.md ;;
+    encryption) list_files docs/security.md ;;
+    life) list_files docs/{production,security,membership,incidents,standby,releases}.md ;;
+    recipes) list_files docs/{clients,recipes}.md ;;
     released_tests) list_files .ci/released-failures.txt ;;
     instructions) list_files benches/instructions.txt ;;
     esac

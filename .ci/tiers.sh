@@ -31,6 +31,7 @@ release_checking_gates=(rustdoc dependencies semver oldest_rust)
 release_simulator_gates=(determinism sweep_full profiles fresh_seeds exhaust mutants)
 
 release_server_gates=(
+    life
     dist
     file_faults
     process_faults_full
@@ -45,7 +46,6 @@ release_server_gates=(
     permissions
     networks
     standby
-    secure_cluster
     small_disks
     corruption
     monitoring

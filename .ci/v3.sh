@@ -162,9 +162,12 @@ gate_recipes() {
     cached go-client-3.5 go_sources_from_debian trixie golang-etcd-server-dev
     need_python 'ruff>=0.14,<0.15' 'mypy>=1.18,<2'
     need_python etcd3==0.12.0 'protobuf<3.21' 'tenacity<7'
+    need npm npm
+    cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
     need_server
     isolate
-    timeout 1200 "$interop/recipes/recipes.py" "$quorate"
+    NODE_PATH=$tools/npm-etcd3-1.1.2/node_modules timeout 1200 \
+        "$interop/recipes/recipes.py" "$quorate"
 }
 
 # client_trouble ARGUMENT...: QUORATE_TROUBLE_OPTIONS adds further arguments; see its `--help`.
@@ -294,12 +297,16 @@ gate_continuous_backup() {
         --exact backup::continuous::faults::restores_from_s3_equal_the_recorded_state
 }
 
+need_prometheus() {
+    cached prometheus-2 from_debian trixie prometheus promtool
+    PATH=$tools/prometheus-2/usr/bin:$PATH
+}
+
 gate_monitoring() {
     local PATH=$PATH
     need_etcd_3_5
     need openssl openssl
-    cached prometheus-2 from_debian trixie prometheus promtool
-    PATH=$tools/prometheus-2/usr/bin:$PATH
+    need_prometheus
     need_server
     isolate
     timeout 600 "$interop/prometheus/monitoring.py" "$quorate"

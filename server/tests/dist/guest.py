@@ -23,14 +23,14 @@ MASKED = """
     systemd-logind.service getty.target timers.target e2scrub_reap.service ldconfig.service
     systemd-journal-catalog-update.service containerd.service
 """.split()
-SHELL_UNIT = f"""
+SHELL_UNIT = """
 [Service]
 ConfigurationDirectory=dropbear
-ExecStart=sh -ec 'ip link set eth0 up; ip address add {ADDRESS}/24 dev eth0; \\
-    ip route add 10.0.0.0/8 via {HOST}; exec dropbear -F -R -B'
+ExecStart=sh -ec 'ip link set eth0 up; ip address add {address}/24 dev eth0; \\
+    ip route add 10.0.0.0/8 via {gateway}; exec dropbear -F -R -B'
 """
 
-ip(f"address add {HOST}/24 dev lan", "tuntap add tap mode tap", "link set tap up master lan")
+ip(f"address add {HOST}/24 dev lan")
 
 
 def manual(page, heading, index=0):
@@ -42,8 +42,10 @@ def manual(page, heading, index=0):
 class Guest:
     """Boots a copy of `tree`, with `files` added. /dev/vda and /dev/vdb are empty disks."""
 
-    def __init__(self, tree, files):
-        self.directory = new_directory()
+    def __init__(self, tree, files, address=ADDRESS):
+        self.directory, self.address = new_directory(), address
+        host = int(address.rpartition(".")[2])
+        ip(f"tuntap add tap{host} mode tap", f"link set tap{host} up master lan")
         root = self.directory / "root"
         run("cp", "--archive", tree, root)
         for target, source in files.items():
@@ -52,7 +54,7 @@ class Guest:
         units = root / "etc/systemd/system"
         for unit in MASKED:
             (units / unit).symlink_to("/dev/null")
-        (units / "shell.service").write_text(SHELL_UNIT)
+        (units / "shell.service").write_text(SHELL_UNIT.format(address=address, gateway=HOST))
         (units / "multi-user.target.wants/shell.service").symlink_to("../shell.service")
         (root / "etc/modules").write_text("virtio_pci\nvirtio_blk\nvirtio_net\n")
         (root / "etc/hostname").write_text("guest\n")
@@ -68,20 +70,23 @@ class Guest:
             drives += ["-device", f"{device},drive=d{number}"]
         run("rm", "-r", root)
         options = "root=/dev/nvme0n1 rootwait rw console=ttyS0 quiet mitigations=off nowatchdog"
+        mac = f"52:54:00:12:34:{host:02x}"
         self.qemu = Process(
             *"qemu-system-x86_64 -nodefaults -display none -accel tcg -m 3G -serial stdio".split(),
             *("-no-reboot", "-cpu", "Westmere,+rdrand", *drives),
-            *("-nic", "tap,ifname=tap,script=no,model=virtio-net-pci"),
+            *("-nic", f"tap,ifname=tap{host},script=no,model=virtio-net-pci,mac={mac}"),
             *("-kernel", (tree / "vmlinuz").resolve()),
             *("-append", f"{options} panic=-1 systemd.default_timeout_start_sec={TIMEOUT}"),
         )
-        self.ssh = ["ssh", "-F", "none", "-S", self.directory / "socket", f"root@{ADDRESS}"]
+        self.ssh = ["ssh", "-F", "none", "-S", self.directory / "socket", f"root@{address}"]
         self.connect()
 
     def connect(self):
         """Waits for the shell. All commands share this connection, because a new one is slow."""
         options = ["-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null"]
-        options += ["-oBatchMode=yes", f"-oConnectionAttempts={TIMEOUT}", "-L2379:127.0.0.1:2379"]
+        options += ["-oBatchMode=yes", f"-oConnectionAttempts={TIMEOUT}"]
+        if self.address == ADDRESS:
+            options.append("-L2379:127.0.0.1:2379")
         (self.directory / "socket").unlink(missing_ok=True)
         self.connection = Process(*self.ssh, "-M", "-N", *options)
         self.qemu.until("the VM's boot", (self.directory / "socket").exists, TIMEOUT)

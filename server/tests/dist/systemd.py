@@ -142,7 +142,8 @@ def fatal_errors_have_their_priority(machine):
 def cluster_with_tls(machine):
     """The VM runs the member a, and the test runs b and c."""
     machine.reset("new")
-    issue, start, check = (manual("security", "On three machines", it) for it in range(3))
+    issue = manual("production", "Create the cluster")
+    check = ". cluster/root/env; quoratectl status"
     directory = new_directory()
     shell = ["env", "-C", directory, f"PATH={machine.programs}:/usr/bin", "bash", "-ec"]
     run(*shell, issue)
@@ -154,7 +155,7 @@ def cluster_with_tls(machine):
     ip("address replace 10.0.0.3/24 dev lan")
 
     def member(name):
-        return Process(*shell, f"cd cluster/{name}; exec {start.strip()}")
+        return Process(*shell, f"cd cluster/{name}; exec quorate --config-file quorate.yaml")
 
     with member("b"), member("c"):
         machine.sh("systemctl start quorate")
@@ -194,11 +195,12 @@ def two_disks_through_a_reboot_and_power_cuts(machine):
     machine.check_backup("/var/lib/quorate-backup", "after-the-cuts")
 
     # After a crash, the last write is only in the log.
-    [copy] = re.findall(r"\$ (cp .*)", manual("incidents", "From a survivor"))
+    [copy] = re.findall(r"\$ ssh a (cp .*)", manual("incidents", "From a survivor"))
     machine.sh(f"""
         systemctl stop quorate-backup; systemctl kill --signal KILL quorate; systemctl stop quorate
-        cd /srv; {copy.replace("a.quorate", "/var/lib/quorate")}; rm -r /mnt/fast/quorate/*
-        rm -r /var/lib/quorate/*; cp -a a.copy/. /var/lib/quorate; systemctl start quorate
+        {copy}; rm -r /mnt/fast/quorate/*
+        rm -r /var/lib/quorate/*; cp -a /var/lib/quorate.copy/. /var/lib/quorate
+        systemctl start quorate
     """)
     assert "after-the-cuts" in keys()
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the runbooks of docs/standby.md, and tests their promises with two sites 30 ms apart."""
+"""Tests the promises of docs/standby.md with two sites 30 ms apart."""
 
 import contextlib
 import itertools
@@ -27,7 +27,6 @@ from launcher import (
     run,
     run_cases,
 )
-from tour.incidents import DOCS, Shell, perform, steps
 from two_sites import FIRST_SITE, Link, address
 
 FIRST, SECOND = ["a1", "a2", "a3"], ["b1", "b2", "b3"]
@@ -223,17 +222,10 @@ def a_small_third_voter_supplies_missed_writes(server, _link):
         print(f"the third voter has needed {small.peak_memory() >> 20} MiB")
 
 
-def the_runbooks_work_as_printed(server, _link):
-    with contextlib.closing(Shell(Path(server).resolve())) as shell:
-        for step in steps((DOCS / "standby.md").read_text()):
-            assert perform(shell, step), step
-
-
 if __name__ == "__main__":
     options = argument_parser(__doc__).parse_args()
     enter_namespaces()
     cases = [
-        the_runbooks_work_as_printed,
         a_switchover_loses_nothing_also_when_killed_at_each_step,
         opposite_switchovers_leave_three_voters,
         a_learner_that_is_down_lags_and_prevents_a_switchover,

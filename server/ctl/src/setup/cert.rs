@@ -142,7 +142,7 @@ fn add_member(directory: &mut Directory, member: &Member, is_standby: bool) -> R
     } else {
         let text = format!(
             "Then add {} to the clients' endpoints.\n\
-             `quoratectl cert update {path}` does that for each folder, and lists it for a restore.\n\
+             `quoratectl cert update {path}` does that in each folder, and lists it for restores.\n\
              It becomes a voter. For a standby, delete its folder, and repeat this with --standby.",
             member.client_url()
         );
