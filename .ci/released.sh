@@ -249,11 +249,13 @@ gates_that_read() {
     server/tests/eventsource/*) echo browser ;;
     server/tests/faults/corruption.py) echo corruption ;;
     server/tests/faults/files/*) echo file_faults ;;
-    server/tests/faults/standby.py | docs/standby.md) echo standby ;;
+    server/tests/faults/standby.py) echo standby ;;
+    docs/standby.md) echo 'standby|life' ;;
     server/tests/faults/* | server/tests/interop/openssl/*)
         echo 'networks|small_disks|standby|secure_cluster|encryption'
         ;;
-    docs/security.md) echo 'secure_cluster|encryption|manual_examples' ;;
+    docs/security.md) echo 'secure_cluster|encryption|manual_examples|life' ;;
+    server/tests/life/* | server/tests/dist/sandbox.py) echo life ;;
     server/tests/interop/etcd/conformance/* | server/tests/metrics.py) echo conformance ;;
     server/tests/interop/etcd/chains/*) echo certificate_chains ;;
     server/tests/interop/etcd/*) echo '.*migration|follow|permissions|.*_import|v3_differential' ;;
@@ -261,7 +263,7 @@ gates_that_read() {
     server/tests/interop/opentelemetry/*) echo tracing ;;
     server/tests/interop/etcdctl/*) echo 'etcdctl.*|v3_clients' ;;
     server/tests/interop/kubernetes/*) echo 'kubernetes.*|client_trouble|v3_import' ;;
-    server/tests/interop/prometheus/* | server/dist/*) echo monitoring ;;
+    server/tests/interop/prometheus/* | server/dist/*) echo 'monitoring|life' ;;
     server/tests/interop/trouble/* | server/testing/examples/*) echo client_trouble ;;
     server/tests/interop/recipes/* | docs/recipes.md) echo 'recipes|manual_examples' ;;
     server/tests/it/* | server/testing/harness/*) echo 'small_disks|continuous_backup' ;;
@@ -270,6 +272,9 @@ gates_that_read() {
     # Such as the launcher, which every script uses.
     server/tests/*) echo '.*' ;;
     docs/migrating-from-etcd.md) echo 'follow|manual_examples' ;;
+    docs/production.md | docs/incidents.md | docs/membership.md | docs/releases.md)
+        echo 'manual_examples|life'
+        ;;
     docs/* | README.md) echo manual_examples ;;
     sim/process-faults/* | sim/src/check/*) echo 'process_faults.*' ;;
     esac
