@@ -11,6 +11,9 @@
 //! Not reading from the connection would not do. Clients interleave the frames of their bodies, so
 //! no call could finish, and keepalives would stop too.
 //!
+//! Many clients send one whole body after the other, so on a *full link* their keepalives wait for
+//! all of them. There too the window narrows, and only enough uploads go on to keep the link busy.
+//!
 //! A proxy may pass frames on in their order of arrival. One shut window then *blocks* the uploads
 //! that have their memory. So if those get no input, the free memory goes to the waiting bodies.
 
@@ -30,6 +33,19 @@ const BURST_GAP_MAX: Duration = Duration::from_secs(1);
 /// The window of a connection that is held back. It admits a small request, and the length of a
 /// large one.
 const NARROW_WINDOW_BYTES: usize = 256;
+
+/// A link is full if a body waits this long behind the others of its connection.
+const LINK_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The least of bodies that go on over a full link, in case its client had only paused.
+const LINK_BYTES_MIN: u64 = 4 << 20;
+
+/// When a connection's link was last full, and the bytes that it moves in [`LINK_WAIT_MAX`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FullLink {
+    at: Instant,
+    bytes: u64,
+}
 
 /// The limits for the next turn of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +78,20 @@ impl Connection {
     pub(super) const fn has_few_calls(&self) -> bool {
         self.has_allowance && self.requests - self.lasting <= UNHELD_CALLS
     }
+
+    /// Records that a body has `waited` for its next frame, while the others `moved` so many bytes.
+    pub(super) fn on_body_waited(&mut self, now: Instant, waited: Duration, moved: u64) {
+        if waited >= LINK_WAIT_MAX && self.has_allowance && self.is_bursting() {
+            let bytes = (moved / waited.as_secs() * LINK_WAIT_MAX.as_secs()).max(LINK_BYTES_MIN);
+            self.full_link = Some(FullLink { at: now, bytes });
+        }
+    }
+
+    /// Whether a further upload would only delay its keepalives.
+    pub(super) fn fills_link(&self) -> bool {
+        let body_bytes = (self.upload_bytes / BODY_COPIES) as u64;
+        self.full_link.is_some_and(|it| body_bytes >= it.bytes)
+    }
 }
 
 impl<H: Clone, W> Admission<H, W> {
@@ -93,9 +123,13 @@ impl<H: Clone, W> Admission<H, W> {
         connection.is_held_back = is_waiting && (fitting == 0 || connection.is_held_back);
         connection.is_blocked &= is_waiting;
         connection.has_allowance = true;
+        let input_at = connection.flows[Direction::Input as usize].at;
+        let is_recent = |it: &FullLink| input_at.since(it.at) < LINK_WAIT_MAX;
+        let is_full = |it: &FullLink| is_waiting || connection.is_bursting() && is_recent(it);
+        connection.full_link = connection.full_link.filter(is_full);
         let stream_bytes = if connection.is_blocked && has_free_memory {
             window * Allowance::BLOCKED_FACTOR as usize
-        } else if connection.is_held_back {
+        } else if connection.is_held_back || connection.full_link.is_some() {
             NARROW_WINDOW_BYTES
         } else {
             window

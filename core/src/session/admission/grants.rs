@@ -159,7 +159,8 @@ impl<H: Clone, W> Admission<H, W> {
             && self.upload_bytes > 0
             && self.upload_bytes + bytes > self.level(4);
         let lacks_turn = takes_turn && !self.is_turn_due(now, id, lane, bytes);
-        if lacks_turn || self.shortfall(now, self.usage, id, kind, bytes) > 0 {
+        let lacks_link = self.needs_turn(id, kind) && self.connection(id).fills_link();
+        if lacks_turn || lacks_link || self.shortfall(now, self.usage, id, kind, bytes) > 0 {
             return false;
         }
         if kind == ChargeKind::Brief && bytes > eviction::LARGE_BYTES {
@@ -210,6 +211,7 @@ impl<H: Clone, W> Admission<H, W> {
             kind,
             is_guest: connection.is_guest,
             is_burst: self.needs_turn(id, kind) && connection.is_bursting(),
+            has_full_link: self.needs_turn(id, kind) && connection.full_link.is_some(),
         }
     }
 

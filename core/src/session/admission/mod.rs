@@ -94,6 +94,8 @@ struct Lane {
     is_guest: bool,
     /// The new uploads of bursting connections wait apart, so that they hold up no other client's.
     is_burst: bool,
+    /// So do those that wait for their own link, and not for memory.
+    has_full_link: bool,
 }
 
 /// An action for the driver.
@@ -199,6 +201,7 @@ struct Connection {
     has_allowance: bool,
     is_held_back: bool,
     is_blocked: bool,
+    full_link: Option<bursts::FullLink>,
     /// See [`Admission::has_waited_for_leader`].
     failing_until: Instant,
     is_guest: bool,
@@ -288,6 +291,7 @@ impl<H: Clone, W> Admission<H, W> {
             has_allowance: false,
             is_held_back: false,
             is_blocked: false,
+            full_link: None,
             failing_until: Instant::default(),
             is_guest: true,
             is_established: false,

@@ -94,10 +94,17 @@ impl<H: Clone, W> Admission<H, W> {
 
     /// Records that the client of a request, or of a whole HTTP/1 connection, has made progress.
     pub fn record_progress(&mut self, now: Instant, id: AccountId) {
-        self.accounts[id.0].stalled_since = None;
-        let connection = self.connection_mut(id);
+        let account = &mut self.accounts[id.0];
+        let stalled_since = account.stalled_since.take();
+        let connection = &mut self.connections[account.connection];
         if !connection.is_multiplexed {
             connection.read_at = now;
+        } else if let (Some(since), Some(transfer)) = (stalled_since, account.transfer)
+            && transfer.direction == Direction::Input
+            && !account.is_lasting
+        {
+            let moved = connection.flows[Direction::Input as usize].bytes - transfer.moved_before;
+            connection.on_body_waited(now, now.since(since), moved);
         }
     }
 

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::Duration;
 use quorate_core::session::{AccountId, Allowance};
+use quorate_core::{Duration, Instant};
 
 use crate::rng::Draw;
 
@@ -47,6 +47,8 @@ pub(super) struct Connection {
     /// The bytes of the bodies that have entered the backlog in this tick.
     pub early_bytes: usize,
     pub open: usize,
+    /// Since when a keepalive has waited for its turn on the link, under the connection's account.
+    pub keepalive_since: Option<Instant>,
 }
 
 /// The member's settings, and its clients. The first is the *bystander*, which makes one call at a
@@ -144,6 +146,17 @@ impl Scenario {
             clients.push(Client::new(vec![call; 4_500], 10 * FAST, draw));
             return Self {
                 budget_bytes: 32 << 20,
+                is_overloaded: false,
+                lag: Duration::ZERO,
+                clients,
+            };
+        }
+        if draw.one_in(8) {
+            // The member has memory for all bodies, but their transfer outlasts a lease.
+            let (bytes, count) = *draw.pick(&[(64 << 10, 800), (200_000, 300)]);
+            clients.push(Client::new(vec![Call::Put(bytes); count], SLOW, draw));
+            return Self {
+                budget_bytes: 2 << 30,
                 is_overloaded: false,
                 lag: Duration::ZERO,
                 clients,

@@ -1,8 +1,8 @@
 //! A drill in which clients send bursts of calls over slow links, while commits pause (B15).
 //!
 //! It drives core's budget, flow control and write window with production's settings, as the
-//! server's HTTP/2 layer does. No call may be refused, evicted or timed out, all must end, and a
-//! bystander must not wait behind them.
+//! server's HTTP/2 layer does. No call may be refused, evicted or timed out, all must end, and
+//! neither a bystander nor a keepalive may wait behind them.
 //!
 //! The drill has its own clock and no replica, for which so many writes would take too long. A
 //! queue stands for the log, and is checked against the replica's limits.
@@ -94,6 +94,7 @@ impl Drill {
         }
         for client in 0..self.clients.len() {
             self.start_calls(client)?;
+            self.keep_alive(client)?;
             self.move_frames(client, Direction::Input)?;
             self.move_frames(client, Direction::Output)?;
         }
@@ -162,6 +163,7 @@ impl Drill {
             backlog: VecDeque::new(),
             early_bytes: 0,
             open: 0,
+            keepalive_since: None,
         }
     }
 }

@@ -19,6 +19,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest that the bystander may wait at one stage while commits go on. The first few uploads
 /// of each burst take turns with its own, which overtakes them after two seconds.
 const BYSTANDER_WAIT_MAX: Duration = Duration::from_millis(2_500);
+/// Clients renew a lease of 30 s after a third of that time.
+const KEEPALIVE_WAIT_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -113,8 +115,13 @@ impl Drill {
         while left > 0
             && let Some(id) = self.clients[client].turns[direction as usize].pop_front()
         {
+            if id == self.connection(client).account {
+                self.connection(client).keepalive_since = None;
+                continue;
+            }
             let stream = self.stream(id);
-            let room = match matches!(stream.stage, Stage::Body | Stage::Response) {
+            let is_wide = matches!(stream.stage, Stage::Body | Stage::Response);
+            let room = match is_wide {
                 true => FRAME_BYTES,
                 false => allowance.stream_bytes.saturating_sub(stream.moved),
             };
@@ -130,14 +137,17 @@ impl Drill {
                 .min(stream.call.bytes() - stream.moved);
             stream.moved += bytes;
             let (stage, is_complete) = (stream.stage, stream.moved == stream.call.bytes());
+            // A stream loses its place on the link while it waits for a wider window.
+            stream.is_window_shut = !is_complete && !is_wide && bytes == room && !is_proxy;
+            let goes_on = !is_complete && !stream.is_window_shut;
             left = left.saturating_sub(bytes);
             self.admission
                 .record_flow(self.now, id, direction, bytes as u64);
             let client = &mut self.clients[client];
             let turns = &mut client.turns[direction as usize];
-            if !is_complete && client.is_sequential && direction == Direction::Input {
+            if goes_on && client.is_sequential && direction == Direction::Input {
                 turns.push_front(id);
-            } else if !is_complete {
+            } else if goes_on {
                 turns.push_back(id);
             }
             if matches!(stage, Stage::Length | Stage::Body) {
@@ -151,6 +161,22 @@ impl Drill {
             }
         }
         Ok(())
+    }
+
+    /// Sends a keepalive, unless the last one still waits behind the client's own bodies.
+    pub(super) fn keep_alive(&mut self, client: usize) -> Verdict {
+        let (now, connection) = (self.now, self.connection(client));
+        let (id, since) = (
+            connection.account,
+            *connection.keepalive_since.get_or_insert(now),
+        );
+        if since == now {
+            self.clients[client].turns[Direction::Input as usize].push_back(id);
+        }
+        let is_in_time = self.is_overloaded || now.since(since) <= KEEPALIVE_WAIT_MAX;
+        ensure(is_in_time, "B15", &[], || {
+            format!("a keepalive of client {client} has waited behind its burst since {since:?}")
+        })
     }
 
     pub(super) fn reopen_windows(&mut self, client: usize) {
@@ -274,7 +300,7 @@ impl Drill {
         let stream = self.stream(id);
         let (stage, moved, bytes) = (stream.stage, stream.moved, stream.call.bytes());
         let buffered = std::mem::take(&mut stream.buffered);
-        if std::mem::take(&mut stream.is_window_shut) {
+        if stage == Stage::Body && std::mem::take(&mut stream.is_window_shut) {
             self.join_link(id, Direction::Input);
         }
         self.admission.release(id, buffered);
