@@ -58,6 +58,10 @@ pub(crate) struct Bench {
     /// In the kubernetes workload, imitate a cluster of this size: sets the keys and the rate
     #[arg(long, conflicts_with = "keys", value_parser = value_parser!(u32).range(1..=1_000_000))]
     nodes: Option<u32>,
+    /// In the kubernetes workload, read pages at the rate of one full list in this time [default:
+    /// list one resource after another, a second apart]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    list_interval: Option<Duration>,
     /// Size of each value
     #[arg(long, default_value = "256", value_name = "BYTES", value_parser = parse_bytes)]
     value_size: u64,
@@ -92,6 +96,9 @@ impl Bench {
         if self.nodes.is_some() && self.workload != Workload::Kubernetes {
             return Err(Error::new("--nodes needs the kubernetes workload"));
         }
+        if self.list_interval.is_some() && self.workload != Workload::Kubernetes {
+            return Err(Error::new("--list-interval needs the kubernetes workload"));
+        }
         let plan = self.plan();
         plan.validate()?;
         let target = self.target(options).await?;
@@ -116,6 +123,7 @@ impl Bench {
         plan.watchers = self.watchers;
         plan.window = self.window;
         plan.compacts = self.compact;
+        plan.list_interval = self.list_interval;
         plan.keys = self.keys;
         plan.random = self.random.then(RandomState::new);
         if let Some(nodes) = self.nodes {
@@ -324,6 +332,7 @@ fn print_json(report: &Report) {
         "latencyMs": quantiles(&report.latency),
         "serviceTimeMs": quantiles(&report.service_time),
         "watchDelayMs": quantiles(&report.watch_delay),
+        "listPages": report.page_time.len(),
         "listPageMs": quantiles(&report.page_time),
         "refusalTimeMs": quantiles(&report.refusal_time),
     }));

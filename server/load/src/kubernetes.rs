@@ -2,7 +2,7 @@
 //!
 //! Each update compares the object's revision. Node leases have 500 bytes, events have 1 KiB and a
 //! lease, and other objects have 1 to 8 KiB. Each API server watches every resource with `prev_kv`,
-//! and one resource per second is listed in pages.
+//! and one resource per second is listed in pages, unless [`Plan::list_interval`] sets a rate.
 
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -18,7 +18,7 @@ use quorate_proto as pb;
 use quorate_proto::request_op::Request;
 use quorate_proto::response_op::Response;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::plan::{Api, Plan, Target, require};
 use crate::report::{Failure, Report, record};
@@ -41,6 +41,8 @@ const OBJECT_BYTES_MIN: usize = 1 << 10;
 const OBJECT_BYTES_MAX: usize = 8 << 10;
 const OBJECTS_MAX: u64 = 10_000_000;
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
+/// Paced pages overlap, so that a slow server gets as many as a fast one, up to one for each watch.
+const PAGES_IN_FLIGHT_MAX: usize = API_SERVERS * RESOURCES.len();
 /// Kubernetes compacts to the revision of five minutes ago. A short run needs a shorter interval.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 /// A prime, so that consecutive updates are spread over the objects.
@@ -173,8 +175,9 @@ impl ControlPlane {
             listing: Cell::new(i64::MAX),
             report: Rc::clone(report),
         });
+        let mut pages = Vec::new();
         for resource in RESOURCES {
-            this.list(&session, resource, plan.limit, timeout).await?;
+            pages.extend(this.list(&session, resource, plan.limit, timeout).await?);
             for server in 0..API_SERVERS {
                 let mut create = range(&session, resource).watch_request(0);
                 create.prev_kv = true;
@@ -184,11 +187,14 @@ impl ControlPlane {
             }
         }
         report.borrow_mut().page_time.reset();
-        let (lister, limit) = (Rc::clone(&this), plan.limit);
+        let (lister, limit, interval) = (Rc::clone(&this), plan.limit, plan.list_interval);
         if plan.compacts {
             tasks.spawn_local(Rc::clone(&this).compact(Rc::clone(&session), timeout));
         }
         tasks.spawn_local(async move {
+            if let Some(interval) = interval {
+                return lister.pace_pages(&session, &pages, interval, timeout).await;
+            }
             for resource in RESOURCES.iter().cycle() {
                 sleep(LIST_INTERVAL).await;
                 lister.list(&session, resource, limit, timeout).await?;
@@ -253,17 +259,48 @@ impl ControlPlane {
         self.events.set(self.events.get() + 1);
     }
 
+    /// Reads as many pages in each `interval` as there are, evenly spaced. They are out of order,
+    /// because a page's cost depends on its resource and, in etcd, on the number of keys after it.
+    /// A run shorter than the interval would otherwise see only the first pods.
+    async fn pace_pages(
+        &self,
+        session: &Session,
+        pages: &[pb::RangeRequest],
+        interval: Duration,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        let started = Instant::now();
+        let read = |number: u32| async move {
+            sleep_until(started + interval.mul_f64(f64::from(number) / pages.len() as f64)).await;
+            let (request, sent) = (pages[scatter(number, pages.len())].clone(), Instant::now());
+            within(timeout, session.client.range(request)).await?;
+            record(&mut self.report.borrow_mut().page_time, sent.elapsed(), 1);
+            Ok(())
+        };
+        let reads = stream::iter(0..u32::MAX).map(read);
+        reads
+            .buffer_unordered(PAGES_IN_FLIGHT_MAX)
+            .try_collect()
+            .await
+    }
+
+    /// Lists a resource, and returns a request for each of its pages at the current revision.
     async fn list(
         &self,
         session: &Session,
         resource: &str,
         limit: u32,
         timeout: Duration,
-    ) -> Result<(), Failure> {
+    ) -> Result<Vec<pb::RangeRequest>, Failure> {
+        let mut pages = Vec::new();
         let mut request = range(session, resource).request();
         request.limit = limit.into();
         self.listing.set(0);
         loop {
+            pages.push(pb::RangeRequest {
+                revision: 0,
+                ..request.clone()
+            });
             let sent = Instant::now();
             let page = within(timeout, session.client.range(request.clone())).await?;
             record(&mut self.report.borrow_mut().page_time, sent.elapsed(), 1);
@@ -275,7 +312,7 @@ impl ControlPlane {
             }
             let Some(last) = page.kvs.last().filter(|_| page.more) else {
                 self.listing.set(i64::MAX);
-                return Ok(());
+                return Ok(pages);
             };
             request.key = [&last.key[..], b"\0"].concat().into();
             if request.revision == 0 {
@@ -306,6 +343,12 @@ impl ControlPlane {
             }
         }
     }
+}
+
+/// Maps consecutive numbers evenly over `0..end`, in steps of `end` divided by the golden ratio.
+fn scatter(number: u32, end: usize) -> usize {
+    let fraction = u64::from(number.wrapping_mul(0x9E37_79B9));
+    usize::try_from((fraction * end as u64) >> 32).unwrap_or_default()
 }
 
 fn validate(plan: &Plan) -> io::Result<()> {
@@ -371,6 +414,17 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn a_short_run_samples_every_tenth_of_a_list_equally() {
+        for pages in [10, 600, 2000] {
+            let mut tenths = [0; 10];
+            for number in 0..100 {
+                tenths[scatter(number, pages) * 10 / pages] += 1;
+            }
+            assert!(tenths.iter().all(|it| (8..=12).contains(it)), "{tenths:?}");
+        }
+    }
 
     #[test]
     fn a_large_cluster_updates_every_lease_and_pod_at_13_to_1() {

@@ -123,6 +123,9 @@ pub struct Plan {
     pub window: u32,
     /// Whether [`Workload::Kubernetes`] compacts the history, which concerns every key.
     pub compacts: bool,
+    /// The time in which [`Workload::Kubernetes`] reads as many pages as one list of all objects
+    /// has. With `None`, it lists one resource after another, with a pause of a second.
+    pub list_interval: Option<Duration>,
     /// Whether [`Workload::Kubernetes`] mostly updates node leases. See [`Plan::set_nodes`].
     pub(crate) is_large_cluster: bool,
     /// The most requests.
@@ -168,6 +171,7 @@ impl Plan {
             // etcd's v2 API drops a watcher that is 100 events behind.
             window: 20,
             compacts: false,
+            list_interval: None,
             is_large_cluster: false,
             requests: u64::MAX,
             duration: Duration::from_secs(10),
@@ -205,6 +209,11 @@ impl Plan {
             require((1..=CLIENTS_MAX).contains(&count), &problem)?;
         }
         require(self.keys > 0, "keys must be at least 1")?;
+        require(
+            self.list_interval
+                .is_none_or(|it| !it.is_zero() && it <= Self::DURATION_MAX),
+            "the list interval must be above 0 and at most 24h",
+        )?;
         require(
             !self.duration.is_zero() && self.duration <= Self::DURATION_MAX,
             "the duration must be above 0 and at most 24h",

@@ -132,6 +132,28 @@ async fn the_kubernetes_workload_resolves_conflicts_and_compacts_only_on_request
 }
 
 #[tokio::test]
+async fn the_list_interval_sets_the_rate_of_pages() {
+    let (_server, ctl) = with_server(&[]).await;
+    // A full list has 80 pages. The first one is due at once.
+    let bench = "--json bench kubernetes --keys=80 --limit=1 --clients=1 --requests=30 --rate=20";
+    for (interval, expected) in [("24h", 1..=1), ("1s", 2..=u64::MAX)] {
+        let report = ctl.ok(&format!("{bench} --list-interval={interval}")).await;
+        let report: Value = serde_json::from_str(&report).expect("JSON");
+        let pages = report["listPages"].as_u64().expect("a count");
+        assert!(expected.contains(&pages), "{report}");
+    }
+    for (command, message) in [
+        (
+            "bench put --list-interval=5m",
+            "needs the kubernetes workload",
+        ),
+        ("bench kubernetes --list-interval=0s", "must be above 0"),
+    ] {
+        ctl.fails(command, exit::FAILURE, message).await;
+    }
+}
+
+#[tokio::test]
 async fn a_stall_counts_for_every_delayed_request_and_an_interrupt_cleans_up() {
     let (_scratch, server) = Process::in_scratch(&[]);
     let ctl = Ctl::new(&[server.address]);
