@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use quorate::load::{Api, Generator, Plan};
+use quorate::load::{Api, Generator, Plan, Target};
 use quorate_benches::cluster::{Cluster, Site};
 use quorate_benches::load::target;
 use quorate_benches::server::Server;
@@ -114,12 +114,16 @@ impl Contender {
         self.measure_at(self.cluster.leader()?, api, plan)
     }
 
-    /// Runs `plan`. Refused requests are logged and do not count; more than 1% of them is an error.
     pub(crate) fn measure_at(&self, member: &Server, api: Api, plan: &Plan) -> io::Result<Sample> {
+        self.measure_target(target(&[member.address], api), plan)
+    }
+
+    /// Runs `plan`. Refused requests are logged and do not count; more than 1% of them is an error.
+    pub(crate) fn measure_target(&self, target: Target, plan: &Plan) -> io::Result<Sample> {
         // The generator calls `read_cpu` twice: just before and just after the measurement.
         let mut cpu = Vec::new();
         let mut read_cpu = || cpu.push(self.cluster.processor_time());
-        let generator = Generator::new(target(&[member.address], api))?;
+        let generator = Generator::new(target)?;
         let report = generator.run_sampling(plan, &mut read_cpu);
         let report = report.map_err(about(&self.name))?;
         if let Err(error) = report.check().map_err(about(&self.name)) {

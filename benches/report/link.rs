@@ -32,15 +32,9 @@ impl Link {
     /// Creates the device. The process must be in a network namespace of its own.
     pub(crate) fn new() -> io::Result<Self> {
         let device = Arc::new(Iface::without_packet_info("link0", Mode::Tun)?);
-        for step in [
-            "link set lo up",
-            &format!("address add {NEAR}/24 dev link0"),
-            &format!("link set link0 txqueuelen {PACKETS_MAX} up"),
-        ] {
-            if !Command::new("ip").args(step.split(' ')).status()?.success() {
-                return Err(io::Error::other(format!("`ip {step}` failed")));
-            }
-        }
+        ip("link set lo up")?;
+        ip(&format!("address add {NEAR}/24 dev link0"))?;
+        ip(&format!("link set link0 txqueuelen {PACKETS_MAX} up"))?;
         let one_way_micros = Arc::<AtomicU64>::default();
         let loss_percent = Arc::<AtomicU64>::default();
         let loss = Arc::clone(&loss_percent);
@@ -73,6 +67,16 @@ impl Link {
         })
     }
 
+    /// Selects the algorithm of new TCP connections over the link; `None` is the system's default.
+    /// It uses a route, since a namespace's sysctl accepts only those that the host allows.
+    pub(crate) fn set_congestion_control(&self, algorithm: Option<&str>) -> io::Result<()> {
+        let option = algorithm.map_or_else(String::new, |it| format!(" congctl {it}"));
+        ip(&format!(
+            "route replace {FAR} dev link0{}",
+            option.to_lowercase()
+        ))
+    }
+
     pub(crate) fn set_loss(&self, percent: u64) {
         self.loss_percent.store(percent, Ordering::Relaxed);
     }
@@ -80,5 +84,16 @@ impl Link {
     pub(crate) fn set_round_trip(&self, millis: u64) {
         self.one_way_micros
             .store(millis * 1000 / 2, Ordering::Relaxed);
+    }
+}
+
+fn ip(arguments: &str) -> io::Result<()> {
+    match Command::new("ip")
+        .args(arguments.split(' '))
+        .status()?
+        .success()
+    {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("`ip {arguments}` failed"))),
     }
 }

@@ -22,9 +22,11 @@ mod network;
 mod no_op;
 mod overload;
 mod page;
+mod reconnects;
 mod sample;
 mod scaling;
 mod settings;
+mod tls;
 mod tool;
 mod v2;
 mod v3;
@@ -89,6 +91,8 @@ fn update(section: Section, name: &str, settings: &Settings) -> io::Result<()> {
         Section::Values => values::run,
         Section::V2 => v2::requests,
         Section::V3 => v3::requests,
+        Section::Tls => tls::run,
+        Section::Reconnects => reconnects::run,
         Section::Pages => v3::pages,
         Section::Overload => overload::run,
         Section::Watchers => scaling::watchers,

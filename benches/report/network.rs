@@ -51,13 +51,17 @@ const LOSSY_PUT: Load = at_leader("8 KiB put, 16 clients, 1% packet loss", 16, S
 const GET: Load = at_leader("get, 16 clients", 16, None);
 const FOLLOWER_GET: Load = at_follower("get at a follower, 16 clients", 16, None);
 
+/// Round trip in ms, added time per sync in ms, packet loss in percent, and TCP's congestion
+/// control unless it is the system's default.
+type Conditions = (u64, u64, u64, Option<&'static str>);
+
 #[rustfmt::skip]
-const SITES: [(u64, u64, u64, &[Load]); 4] = [
-    // Round trip in ms, added time per sync in ms, packet loss in percent, loads.
-    (30, 0, 0, &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET, FOLLOWER_GET]),
-    (30, 0, 1, &[LOSSY_PUT]),
-    (2, 2, 0, &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET]),
-    (0, 8, 0, &[PUT, MANY_PUTS]),
+const SITES: [(Conditions, &[Load]); 5] = [
+    ((30, 0, 0, None), &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET, FOLLOWER_GET]),
+    ((30, 0, 1, Some("BBR")), &[LOSSY_PUT]),
+    ((30, 0, 1, Some("Cubic")), &[LOSSY_PUT]),
+    ((2, 2, 0, None), &[PUT, MANY_PUTS, FORWARDED_PUT, LARGE_PUT, GET]),
+    ((0, 8, 0, None), &[PUT, MANY_PUTS]),
 ];
 
 /// Runs a section in a copy of the program, which has a network namespace of its own.
@@ -78,8 +82,10 @@ pub(crate) fn isolate(section: &str) -> io::Result<()> {
 
 pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let (link, mut rows) = (Link::new()?, Vec::new());
-    for (round_trip, sync, loss, loads) in SITES {
+    for ((round_trip, sync, loss, congestion_control), loads) in SITES {
         link.set_loss(loss);
+        link.set_congestion_control(congestion_control)?;
+        let tcp = congestion_control.map_or_else(String::new, |it| format!(", TCP with {it}"));
         let mut site = Site::LOOPBACK;
         site.sync_delay = Duration::from_millis(sync);
         if round_trip > 0 {
@@ -94,7 +100,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
             measure(contender, PUT)?;
         }
         for &load in loads {
-            let label = format!("{round_trip} ms | {sync} ms | {}", load.name);
+            let label = format!("{round_trip} ms | {sync} ms | {}{tcp}", load.name);
             println!("{label}");
             let samples = interleave(settings.rounds, &contenders, |it| measure(it, load))?;
             let rates = Rate.compare(&samples[0], &samples[1]);

@@ -20,6 +20,10 @@ pub(crate) enum Section {
     V2,
     /// The same for v3, under etcd's benchmark tool
     V3,
+    /// Throughput and CPU time of v3 over mutual TLS
+    Tls,
+    /// Thousands of TLS clients that connect at once
+    Reconnects,
     /// Three members with added network and disk latency
     #[cfg(target_os = "linux")]
     Network,
@@ -95,6 +99,12 @@ pub(crate) struct Settings {
     /// Connections in the overload experiment
     #[arg(long, default_value_t = 4096)]
     pub(crate) overload_clients: usize,
+    /// TLS clients that connect at once
+    #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=50_000))]
+    pub(crate) reconnect_clients: u64,
+    /// The time after which those clients give up
+    #[arg(long, default_value = "2m", value_parser = parse_duration)]
+    pub(crate) reconnect_timeout: Duration,
 }
 
 impl Settings {

@@ -24,6 +24,8 @@ fn scenarios(settings: &Settings, members: usize) -> Vec<Scenario> {
         return vec![("put", put(64), &[Rate]), ("get", get, &[Rate]), fan_out];
     }
     get.query = "?quorum=true";
+    let mut quorum_mix = settings.plan(Workload::Mixed, 64);
+    quorum_mix.query = get.query;
     // Tail latency needs a run that is long enough to include checkpoints.
     let mut long_put = put(64);
     long_put.duration *= 3;
@@ -37,6 +39,7 @@ fn scenarios(settings: &Settings, members: usize) -> Vec<Scenario> {
             settings.plan(Workload::Mixed, 64),
             &[Rate],
         ),
+        ("90% quorum get, 10% put", quorum_mix, &[Rate]),
         fan_out,
     ]
 }

@@ -81,7 +81,8 @@ impl Server {
         self.resident()
     }
 
-    /// The bytes that the process has written to files.
+    /// The bytes of page cache that the process has dirtied. For small synced writes, this can be
+    /// several times what the device receives.
     pub fn written(&self) -> io::Result<u64> {
         io_counter(self.process(), "write_bytes: ")
     }
@@ -94,14 +95,7 @@ impl Server {
 
     /// Processor time used so far, user and system.
     pub fn processor_time(&self) -> io::Result<Duration> {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.process()))?;
-        let after = stat.rsplit(')').next().unwrap_or_default();
-        let fields: Vec<u64> = after
-            .split_whitespace()
-            .map(|field| field.parse().unwrap_or(0))
-            .collect();
-        // Fields 14 and 15 of proc(5), in clock ticks of 10 ms; two fields precede the `)`.
-        Ok(Duration::from_millis(10 * (fields[11] + fields[12])))
+        processor_time(self.process())
     }
 
     /// The metric of this name.
@@ -150,6 +144,18 @@ impl Server {
             Ok(health.is_ok_and(|it| it.body.contains("true")))
         })
     }
+}
+
+/// Processor time that a process has used so far, user and system.
+pub fn processor_time(process: u32) -> io::Result<Duration> {
+    let stat = fs::read_to_string(format!("/proc/{process}/stat"))?;
+    let after = stat.rsplit(')').next().unwrap_or_default();
+    let fields: Vec<u64> = after
+        .split_whitespace()
+        .map(|field| field.parse().unwrap_or(0))
+        .collect();
+    // Fields 14 and 15 of proc(5), in clock ticks of 10 ms; two fields precede the `)`.
+    Ok(Duration::from_millis(10 * (fields[11] + fields[12])))
 }
 
 /// The counter `name` of a process's `io` file in `/proc`, such as `rchar: `.
