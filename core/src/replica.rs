@@ -6,6 +6,7 @@
 
 mod budget;
 mod checkpoint;
+mod checkpoint_pace;
 mod cluster;
 mod compaction;
 mod coordinator;
@@ -71,7 +72,7 @@ use crate::membership::{
 use crate::protocol::{Failover, HardState, PeerMessage, RequestError};
 use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
 use crate::rng::Rng;
-use crate::store::{Header, Store, StoreError, WatchOutput, Watches};
+use crate::store::{Header, HistoryRequest, SliceId, Store, StoreError, WatchOutput, Watches};
 use crate::time::{ClusterTime, Instant};
 use crate::work;
 
@@ -382,6 +383,13 @@ impl Replica {
             Input::Removed => self.on_removal_notice(now),
             Input::SetPolicy(policy) => self.on_policy(policy),
             Input::HistoryEvicted { through } => self.store.history_evicted(through),
+            Input::CheckpointProgress { done, total } => {
+                self.schedule.on_progress(now, done, total);
+            }
+            Input::HistorySearched(response) => {
+                self.watches.history_searched(&self.store, response);
+            }
+            Input::OmitPreviousValues { watch } => self.watches.omit_previous_values(watch),
             Input::CheckpointNow => self.schedule.expedite(),
             Input::CheckpointCorrupt => self.schedule.repeat(now),
             Input::LogCorrupt => self.purger.is_log_corrupt = true,
@@ -496,6 +504,7 @@ impl Replica {
             self.v3.keepalives.next_check(),
             self.compaction_deadline(),
             self.purge_deadline(),
+            self.watches.cache_deadline(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -551,6 +560,12 @@ impl Replica {
     #[must_use]
     pub const fn watches(&self) -> &Watches {
         &self.watches
+    }
+
+    /// The needs of the watches, for an [`Output::ReadHistory`] of `slice`. A driver that serves
+    /// this request lets them skip many slices at once, and reads no value that they would drop.
+    pub fn history_request(&mut self, slice: SliceId) -> HistoryRequest {
+        self.watches.history_request(&self.store, slice)
     }
 
     fn writes(&self) -> usize {
@@ -830,6 +845,7 @@ impl Replica {
         self.maybe_close(now);
         self.maybe_compact(now);
         self.v3.views.trim(now, &self.store);
+        self.watches.trim_cache(now, &mut self.store);
         self.advance_purge(now);
         self.close_lost_slice(now);
         self.save_without_log();

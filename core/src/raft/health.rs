@@ -20,6 +20,8 @@ pub(super) struct Health {
     pub(super) disk_full: bool,
     /// The leader priority that the peer has announced, while it is ready to take over.
     pub(super) candidacy: Option<Candidacy>,
+    /// When it last announced the priority zero.
+    pub(super) declined_at: Option<Instant>,
     /// Catching up is measured in rounds (thesis §4.2.1). A round ends when the peer has stored
     /// the entry that was last when the round began.
     round_target: Index,
@@ -37,6 +39,7 @@ impl Health {
             passed_check: false,
             disk_full: false,
             candidacy: None,
+            declined_at: None,
             round_target: last,
             round_start: now,
             last_round: Duration::MAX,
@@ -165,7 +168,7 @@ impl Raft {
         Err(voters.filter(|&node| !self.is_available(node)).collect())
     }
 
-    fn progress(&self, peer: NodeId) -> Option<&Progress> {
+    pub(super) fn progress(&self, peer: NodeId) -> Option<&Progress> {
         let RoleState::Leader(leadership) = &self.role else {
             return None;
         };

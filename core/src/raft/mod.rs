@@ -82,7 +82,8 @@
 //! followers *drain*: write their remaining entries to the reserve, so that deletes and expiry do
 //! not wait behind them. See `heartbeat`.
 //!
-//! A member that cannot apply or checkpoint fast enough stops its log from growing (`throttle`).
+//! A member with a slow checkpoint spaces out writes (`pacing`). One that still cannot apply or
+//! checkpoint fast enough stops its log from growing (`throttle`).
 //! Writes also slow down while they outrun a peer that catches up from a snapshot (`catch_up`).
 //!
 //! ## Early failover
@@ -120,6 +121,7 @@ mod log;
 mod membership;
 mod opening;
 mod output;
+mod pacing;
 mod pipeline;
 mod priority;
 mod progress;
@@ -214,9 +216,11 @@ pub struct Raft {
     delivered: Index,
     /// Committed entries are withheld, because the caller is not ready to apply the next one.
     delivery_paused: bool,
+    /// The bytes per second of new data that a slow checkpoint allows.
+    pub(crate) checkpoint_rate: Option<u64>,
     pub(crate) throttle: Throttle,
     throttled_since: Option<Instant>,
-    write_slots: catch_up::WriteSlots,
+    write_slots: pacing::WriteSlots,
     priority_backoff: backoff::Backoff,
     slow_backoff: backoff::Backoff,
     unreadable_backoff: backoff::Backoff,
@@ -263,8 +267,8 @@ impl Raft {
                     Timer::Heartbeat => self.on_heartbeat_timer(now),
                     Timer::Transfer => self.on_transfer_timeout(now),
                     Timer::Seal => self.seal_due = true,
-                    // The timer only wakes the driver. The next poll sends the append that is due.
-                    Timer::Pipeline => {}
+                    // These only wake the driver. The next poll sends or writes what is due.
+                    Timer::Pipeline | Timer::Pace => {}
                     Timer::ReadRound => self.ask_all_for_reads(),
                 }
             }
@@ -598,6 +602,8 @@ impl Raft {
         } else if self.throttle != Throttle::Off && !self.is_leader() {
             // Without acknowledgements, the leader's window fills and it stops sending.
             persisted
+        } else if let Some(rate) = self.checkpoint_rate.filter(|_| !self.is_leader()) {
+            self.last_paced(now, persisted, rate)
         } else {
             self.log.last().index
         };

@@ -123,6 +123,7 @@ impl Raft {
             committed: opening.applied.index,
             delivered: opening.applied.index,
             delivery_paused: false,
+            checkpoint_rate: None,
             throttle: Throttle::Off,
             throttled_since: None,
             priority_backoff: Backoff::new(Reason::Priority, config.election_timeout),

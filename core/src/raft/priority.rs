@@ -32,6 +32,9 @@ impl Raft {
         let Some(health) = self.progress_mut(from).map(|it| &mut it.health) else {
             return;
         };
+        if priority == 0 {
+            health.declined_at = Some(now);
+        }
         let earlier = health.candidacy.filter(|it| now < it.valid_until);
         let since = earlier.map_or(now, |it| it.since);
         health.candidacy = (is_ready && health.lag(now) <= lag_max).then_some(Candidacy {

@@ -18,10 +18,12 @@ pub(super) enum Timer {
     Pipeline,
     /// The peers that were asked have not confirmed the read round.
     ReadRound,
+    /// A follower with a slow checkpoint may write again.
+    Pace,
 }
 
 impl Timer {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::CheckQuorum,
         Self::Probe,
         Self::Election,
@@ -30,6 +32,7 @@ impl Timer {
         Self::Seal,
         Self::Pipeline,
         Self::ReadRound,
+        Self::Pace,
     ];
 }
 

@@ -2,6 +2,7 @@
 //!
 //! *Disk pressure* means that free space is short even after all history has been deleted.
 
+use super::checkpoint_pace::Progress;
 use crate::config::Config;
 use crate::ids::LogId;
 use crate::space::scaled_checkpoint_bytes;
@@ -15,7 +16,7 @@ const PRESSURE_DIVISOR: u64 = 4;
 const COUNTED_FAILURES_MAX: u32 = 6;
 
 /// Decides when to checkpoint. At most one checkpoint is in flight. The next is due when enough
-/// bytes were applied since the last one began, or the oldest unsaved change is too old.
+/// bytes were applied or deleted since the last one began, or the oldest unsaved change is too old.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
     /// The configured number of applied bytes that makes a checkpoint due.
@@ -36,6 +37,12 @@ pub(super) struct Schedule {
     freed: u64,
     is_under_pressure: bool,
     is_expedited: bool,
+    election_timeout: Duration,
+    /// Whether the driver reports progress. Writes are paced only then.
+    has_reports: bool,
+    progress: Option<Progress>,
+    /// Whether the checkpoint is so slow that the next will be due before it ends.
+    pub(super) is_saturated: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -61,6 +68,10 @@ impl Schedule {
             freed: 0,
             is_under_pressure: false,
             is_expedited: false,
+            election_timeout: config.election_timeout,
+            has_reports: false,
+            progress: None,
+            is_saturated: false,
         }
     }
 
@@ -125,7 +136,7 @@ impl Schedule {
         let is_urgent =
             self.is_under_pressure && reclaimable >= self.base_bytes as u64 / PRESSURE_DIVISOR;
         // `changed_at` is in the past, so it means "at once".
-        let due = if is_urgent || self.is_failing() || self.bytes >= self.bytes_max() {
+        let due = if is_urgent || self.is_failing() || self.is_large() {
             changed_at
         } else {
             changed_at + self.interval
@@ -133,7 +144,50 @@ impl Schedule {
         Some(due.max(self.not_before))
     }
 
+    /// Deleted values count, because history keeps them in memory until it is saved.
+    fn is_large(&self) -> bool {
+        self.freed.max(self.bytes as u64) >= self.bytes_max() as u64
+    }
+
+    pub(super) fn on_progress(&mut self, now: Instant, done: u64, total: u64) {
+        self.has_reports = true;
+        if let Some(progress) = &mut self.progress {
+            progress.report(now, done, total);
+        }
+    }
+
+    /// The bytes per second at which the backlog stays within `limit`, if the checkpoint is slow.
+    /// Call this in every step, since it also times the checkpoint.
+    pub(super) fn write_rate(
+        &mut self,
+        now: Instant,
+        limit: Option<usize>,
+        is_leader: bool,
+    ) -> Option<u64> {
+        self.is_saturated = false;
+        // A checkpoint that is due may have to wait until a large removal is recorded.
+        let is_pending = self.in_flight() || self.is_large();
+        if !is_pending || !self.has_reports || self.is_failing() {
+            self.progress = None;
+            return None;
+        }
+        let progress = self.progress.get_or_insert(Progress::new(now));
+        if self.in_flight.is_none() {
+            progress.keep_alive(now);
+        }
+        let (estimate, limit) = (progress.estimate(now, self.election_timeout)?, limit?);
+        let saving = self.in_flight.as_ref().map_or(0, |it| it.bytes);
+        let room = limit.checked_sub(saving.saturating_add(self.bytes))?;
+        self.is_saturated = estimate.reaches(self.bytes, self.bytes_max());
+        // These bytes make up the next checkpoint, beside which writes need room too. A follower
+        // takes more, so that it keeps up with a leader whose checkpoints are about as slow.
+        let next_max = limit / 4 * if is_leader { 2 } else { 3 };
+        let share = next_max.saturating_sub(self.bytes).clamp(room / 4, room);
+        Some(estimate.rate_for(share))
+    }
+
     pub(super) fn begin(&mut self, applied: LogId) {
+        self.progress = None;
         assert!(self.in_flight.is_none(), "two checkpoints in flight");
         self.freed = 0;
         self.is_expedited = false;
@@ -160,6 +214,7 @@ impl Schedule {
         let done = self.in_flight.take().map(|taken| taken.applied);
         assert_eq!(done, Some(applied), "this checkpoint was not requested");
         self.failures = 0;
+        self.progress = None;
     }
 
     /// Records that the checkpoint failed and its changes are unsaved again. It is retried with
@@ -179,6 +234,7 @@ impl Schedule {
         assert!(self.in_flight.is_none(), "superseded in flight");
         self.is_expedited = false;
         self.bytes = 0;
+        self.freed = 0;
         self.changed_at = None;
     }
 
@@ -237,6 +293,29 @@ mod tests {
         assert_eq!(schedule.deadline(), Some(seconds(301)));
         schedule.applied(seconds(3), 1);
         assert_eq!(schedule.deadline(), Some(seconds(1)));
+    }
+
+    #[test]
+    fn a_large_delete_makes_a_checkpoint_due() {
+        let mut schedule = schedule();
+        schedule.applied(seconds(1), 1);
+        schedule.freed(99);
+        assert_eq!(schedule.deadline(), Some(seconds(301)));
+        schedule.freed(1);
+        assert_eq!(schedule.deadline(), Some(seconds(1)));
+    }
+
+    #[test]
+    fn writes_are_paced_only_while_a_slow_checkpoint_progresses() {
+        let mut schedule = schedule();
+        let rate = |it: &mut Schedule, at| it.write_rate(seconds(at), Some(8_000), true);
+        schedule.on_progress(seconds(0), 1, 1);
+        schedule.begin(APPLIED);
+        assert_eq!(rate(&mut schedule, 0), None);
+        schedule.on_progress(seconds(10), 1, 4);
+        // Half of the limit lasts for the remaining 30 s, and a margin of 10 s.
+        assert_eq!(rate(&mut schedule, 10), Some(100));
+        assert_eq!(rate(&mut schedule, 16), None);
     }
 
     #[test]

@@ -316,6 +316,26 @@ pub enum Input {
         /// The peer.
         peer: NodeId,
     },
+    /// The checkpoint in flight has advanced. If it is slow, writes slow down so that they need
+    /// not stop. Report at least every few seconds, or never.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    CheckpointProgress {
+        /// The work that is done, in any unit that is roughly proportional to time.
+        done: u64,
+        /// The work of the whole checkpoint.
+        total: u64,
+    },
+    /// Completes [`Output::ReadHistory`](super::Output::ReadHistory) with the result of its
+    /// [request](super::Replica::history_request).
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    HistorySearched(crate::store::HistoryResponse),
+    /// The client of a v3 watch wants no previous values, so they need not be read from disk. The
+    /// value in each event's `prev_kv` is then unspecified.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    OmitPreviousValues {
+        /// The watch's ID.
+        watch: WatchId,
+    },
 }
 
 impl Input {

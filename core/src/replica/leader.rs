@@ -51,9 +51,12 @@ impl Replica {
             return self.forward(request, command);
         }
         let is_new_data = payload.is_refused_when_full();
-        // While a peer catches up from a snapshot, the write may have to wait in the queue.
+        // For a slow checkpoint or a peer that catches up, the write may have to wait in the queue.
         if is_new_data && let Some(due) = self.raft.delay_write(now, &command) {
             self.forward(request, command);
+            if self.raft.checkpoint_rate.is_some() {
+                self.forwards.mark_throttled(request);
+            }
             return self.forwards.refused(request, due);
         }
         match self.raft.propose(now, payload) {

@@ -60,7 +60,8 @@ pub struct Policy {
     pub full_disk_allowance: usize,
     /// While a checkpoint is due or being written, at most about this many bytes of log are applied
     /// beyond the previous one. Then a leader delays new data, and a follower stops acknowledging.
-    /// If that lasts, the leader transfers leadership to a member that keeps up.
+    /// If that lasts, the leader transfers leadership to a member that keeps up. With
+    /// [reports of progress](super::Input::CheckpointProgress), writes slow down before the limit.
     pub checkpoint_backlog_max: Option<usize>,
     /// The same limit for the committed log that waits to be applied. If either backlog exceeds its
     /// own limit by a further `apply_backlog_max` bytes, a leader refuses deletes and keepalives.
@@ -159,6 +160,12 @@ impl Replica {
         &self.policy
     }
 
+    /// Whether a slow checkpoint limits the rate of writes.
+    #[must_use]
+    pub const fn is_paced(&self) -> bool {
+        self.raft.checkpoint_rate.is_some()
+    }
+
     /// Adds the next part of a large removal to history.
     pub(crate) fn record_backlog(&mut self) {
         self.store
@@ -175,6 +182,8 @@ impl Replica {
     /// they stay in memory and in the WAL until then. New data also waits while a checkpoint waits
     /// for disk space.
     pub(super) fn update_throttle(&mut self, now: Instant) {
+        let limit = self.memory.checkpoint_backlog_max;
+        self.raft.checkpoint_rate = self.schedule.write_rate(now, limit, self.raft.is_leader());
         let excess =
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
         let unsaved = excess(self.schedule.backlog(), self.memory.checkpoint_backlog_max);

@@ -18,7 +18,9 @@ impl Replica {
     /// Announces the priority if that is due, or zero while this member should not lead. It needs
     /// no timer, because it runs after each message from a peer, and the leader sends heartbeats.
     pub(super) fn announce_priority(&mut self, now: Instant) {
-        if self.policy.leader_priority == 0 || now < self.announced.next_at {
+        // Even without a priority, this keeps a leader with equally slow checkpoints in place.
+        let is_saturated = self.schedule.is_saturated;
+        if self.policy.leader_priority == 0 && !is_saturated || now < self.announced.next_at {
             return;
         }
         let leader = self.raft.leader_to_ask();
@@ -31,6 +33,7 @@ impl Replica {
             && self.raft.throttle == Throttle::Off
             && !self.raft.is_disk_full()
             && !self.schedule.is_failing()
+            && !is_saturated
             && self.store.applied().index >= self.announced.committed;
         self.announced = Announced {
             next_at: now + self.config.election_timeout / 2,

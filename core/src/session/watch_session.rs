@@ -136,7 +136,7 @@ impl WatchSession {
             is_created: false,
             is_idle: true,
         };
-        match self.set.create(link, id, filter) {
+        match self.set.create_with(link, id, filter, options.prev_kv) {
             Ok(()) => {
                 self.watches_bytes += Self::watch_bytes(&watch.keys);
                 self.watches.insert(id, watch);

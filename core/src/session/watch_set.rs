@@ -19,6 +19,19 @@ pub trait WatchLink {
     /// `Busy` or `Stopping`, if the member does not accept the input.
     fn open(&mut self, filter: Watch, credit: u32) -> Result<WatchId, RequestError>;
 
+    /// Like [`open`](Self::open), and may follow it with
+    /// [`Input::OmitPreviousValues`](crate::replica::Input::OmitPreviousValues).
+    ///
+    /// # Errors
+    /// As for `open`.
+    fn open_without_previous(
+        &mut self,
+        filter: Watch,
+        credit: u32,
+    ) -> Result<WatchId, RequestError> {
+        self.open(filter, credit)
+    }
+
     /// Sends [`Input::control`](crate::replica::Input::control).
     fn send(&self, control: WatchControl);
 
@@ -112,10 +125,23 @@ impl WatchSet {
         id: i64,
         filter: Watch,
     ) -> Result<(), RequestError> {
+        self.create_with(link, id, filter, true)
+    }
+
+    pub(super) fn create_with(
+        &mut self,
+        link: &mut impl WatchLink,
+        id: i64,
+        filter: Watch,
+        needs_previous: bool,
+    ) -> Result<(), RequestError> {
         if link.unread() >= self.limits.unread_max {
             return Err(RequestError::Busy);
         }
-        let watch = link.open(filter, self.windows.initial())?;
+        let watch = match needs_previous {
+            true => link.open(filter, self.windows.initial())?,
+            false => link.open_without_previous(filter, self.windows.initial())?,
+        };
         self.cancel(link, id);
         self.ids.insert(id, watch);
         self.open.insert(watch, id);

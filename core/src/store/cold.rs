@@ -3,6 +3,9 @@
 //! Watches share one read per slice. A slice stays cached while a watch reads it, so watches at
 //! different positions cannot evict each other's slices. Other watches wait for a free slot.
 //!
+//! One revision can make a slice of any size, so the cache has a limit in bytes too. Beyond that, it
+//! loads nothing more until watches have left the slices that it holds.
+//!
 //! The driver can choose to read only the values that the waiting watches need. If another watch
 //! needs others, the slice is read again for all its readers. The earlier ones continue meanwhile,
 //! so that a stream of new watches cannot hold them up.
@@ -14,6 +17,14 @@ use alloc::vec::Vec;
 use super::history::{SliceEvents, SliceId};
 use super::v3::KeyRange;
 use crate::ids::WatchId;
+use crate::time::{Duration, Instant};
+
+/// The limit in bytes is this much for each slot, which is twice the usual size of a slice.
+const SLOT_BYTES: usize = 16 << 20;
+
+/// The most recent slice may exceed the limit for this long after its use. Its watch may only be
+/// waiting for credit, and would otherwise read it again for each batch.
+const LINGER: Duration = Duration::from_secs(2);
 
 /// Invariant: a needed slice is either in `queue` or in one of at most `slots_max` slots. Only
 /// slots without readers are evicted.
@@ -26,14 +37,30 @@ pub(super) struct ColdSlices {
     /// The slices that must be read again, until that is requested. They keep their slots.
     reloads: BTreeSet<SliceId>,
     uses: u64,
+    /// While a slice lingers, the number of its last use, and when it is dropped.
+    lingering: Option<(u64, Instant)>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Loaded {
+    pub(super) events: SliceEvents,
+    /// `None` if the events have all their values.
+    pub(super) coverage: Option<Coverage>,
+    pub(super) bytes: usize,
+}
+
+/// The keys whose events have their values, and those that have their previous values too, as
+/// [`outermost`] orders them.
+#[derive(Clone, Debug)]
+pub(super) struct Coverage {
+    pub(super) keys: Arc<[KeyRange]>,
+    pub(super) previous: Arc<[KeyRange]>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Slot {
     /// `None` until the first read has finished.
-    events: Option<SliceEvents>,
-    /// The keys whose events have their values, as [`outermost`] orders them; `None` for all.
-    keys: Option<Arc<[KeyRange]>>,
+    loaded: Option<Loaded>,
     is_loading: bool,
     used: u64,
 }
@@ -48,6 +75,7 @@ impl ColdSlices {
             queue: VecDeque::new(),
             reloads: BTreeSet::new(),
             uses: 0,
+            lingering: None,
         }
     }
 
@@ -63,14 +91,27 @@ impl ColdSlices {
         slice: SliceId,
         watch: WatchId,
         keys: &KeyRange,
+        needs_previous: bool,
     ) -> Option<SliceEvents> {
         self.readers.entry(slice).or_default().insert(watch);
         self.uses += 1;
         match self.slots.get_mut(&slice) {
             Some(slot) => {
                 slot.used = self.uses;
-                if slot.events.is_some() && slot.keys.as_deref().is_none_or(|it| covers(it, keys)) {
-                    return slot.events.clone();
+                let is_covered = |it: &Coverage| {
+                    covers(
+                        if needs_previous {
+                            &it.previous
+                        } else {
+                            &it.keys
+                        },
+                        keys,
+                    )
+                };
+                if let Some(loaded) = &slot.loaded
+                    && loaded.coverage.as_ref().is_none_or(is_covered)
+                {
+                    return Some(loaded.events.clone());
                 }
                 // After a read that is in flight, the watch calls this again.
                 if !slot.is_loading {
@@ -90,8 +131,8 @@ impl ColdSlices {
 
     /// Whether `slice` was read for some keys, and has no event for any of them.
     pub(super) fn is_skipped(&self, slice: SliceId) -> bool {
-        let slot = self.slots.get(&slice).filter(|slot| slot.keys.is_some());
-        slot.is_some_and(|slot| slot.events.as_ref().is_some_and(|it| it.is_empty()))
+        let loaded = self.slots.get(&slice).and_then(|slot| slot.loaded.as_ref());
+        loaded.is_some_and(|it| it.coverage.is_some() && it.events.is_empty())
     }
 
     pub(super) fn readers(&self, slice: SliceId) -> impl Iterator<Item = &WatchId> {
@@ -114,10 +155,12 @@ impl ColdSlices {
             return Some(slice);
         }
         let &slice = self.queue.front()?;
+        // A slice that lingers does not count, or one slow watch could hold up all others.
+        if self.exceeds_limit(|slice| self.readers.contains_key(slice)) {
+            return None;
+        }
         while self.slots.len() >= self.slots_max {
-            let held = self.slots.iter().filter(|(_, slot)| !slot.is_loading);
-            let unread = held.filter(|(slice, _)| !self.readers.contains_key(slice));
-            let (&oldest, _) = unread.min_by_key(|(_, slot)| slot.used)?;
+            let (oldest, _) = self.oldest_unread()?;
             self.slots.remove(&oldest);
         }
         self.queue.pop_front();
@@ -133,16 +176,47 @@ impl ColdSlices {
         Some(slice)
     }
 
-    /// Stores the result of a load for `keys`, which is `None` on failure. Returns the readers.
-    pub(super) fn arrived(
-        &mut self,
-        slice: SliceId,
-        keys: Option<Arc<[KeyRange]>>,
-        events: Option<SliceEvents>,
-    ) -> BTreeSet<WatchId> {
-        match (self.slots.get_mut(&slice), events) {
-            (Some(slot), Some(events)) => {
-                (slot.events, slot.keys, slot.is_loading) = (Some(events), keys, false);
+    /// Removes a slice that no watch reads, if the cache exceeds its limit in bytes.
+    pub(super) fn take_excess(&mut self, now: Instant) -> Option<(SliceId, SliceEvents)> {
+        let lingering = self.lingering.take();
+        if self.slots.is_empty() || !self.exceeds_limit(|_| true) {
+            return None;
+        }
+        let (slice, used) = self.oldest_unread()?;
+        let until = lingering
+            .filter(|it| it.0 == used)
+            .map_or(now + LINGER, |it| it.1);
+        if used == self.uses && now < until {
+            self.lingering = Some((used, until));
+            return None;
+        }
+        let loaded = self.slots.remove(&slice)?.loaded?;
+        Some((slice, loaded.events))
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.lingering.map(|(_, until)| until)
+    }
+
+    fn exceeds_limit(&self, counts: impl Fn(&SliceId) -> bool) -> bool {
+        let slots = self.slots.iter().filter(|(slice, _)| counts(slice));
+        let sizes = slots.filter_map(|(_, slot)| Some(slot.loaded.as_ref()?.bytes));
+        sizes.sum::<usize>() > self.slots_max.saturating_mul(SLOT_BYTES)
+    }
+
+    fn oldest_unread(&self) -> Option<(SliceId, u64)> {
+        let held = self.slots.iter().filter(|(_, slot)| !slot.is_loading);
+        let unread = held.filter(|(slice, _)| !self.readers.contains_key(slice));
+        unread
+            .map(|(&slice, slot)| (slice, slot.used))
+            .min_by_key(|&(_, used)| used)
+    }
+
+    /// Stores the result of a load, which is `None` on failure. Returns the readers.
+    pub(super) fn arrived(&mut self, slice: SliceId, loaded: Option<Loaded>) -> BTreeSet<WatchId> {
+        match (self.slots.get_mut(&slice), loaded) {
+            (Some(slot), Some(loaded)) => {
+                (slot.loaded, slot.is_loading) = (Some(loaded), false);
             }
             (Some(_), None) => {
                 self.slots.remove(&slice);
@@ -162,7 +236,7 @@ impl ColdSlices {
         self.slots
             .retain(|&id, slot| id >= first || slot.is_loading);
         for (_, slot) in self.slots.range_mut(..first) {
-            slot.events = None;
+            slot.loaded = None;
         }
     }
 
@@ -201,18 +275,64 @@ mod tests {
         WatchId(id)
     }
 
+    fn loaded(bytes: usize, keys: Option<Arc<[KeyRange]>>) -> Loaded {
+        let coverage = keys.map(|keys| Coverage {
+            previous: keys.clone(),
+            keys,
+        });
+        Loaded {
+            events: [].into(),
+            coverage,
+            bytes,
+        }
+    }
+
+    #[test]
+    fn a_slice_beyond_the_limit_in_bytes_is_dropped_soon_after_its_use() {
+        let (mut cold, start) = (ColdSlices::new(SLOTS), Instant::default());
+        assert!(
+            cold.read(slice(1), watch(1), &KeyRange::all(), true)
+                .is_none()
+        );
+        assert_eq!(cold.next_to_load(), Some(slice(1)));
+        cold.arrived(slice(1), Some(loaded(SLOTS * SLOT_BYTES + 1, None)));
+        assert!(
+            cold.read(slice(2), watch(2), &KeyRange::all(), true)
+                .is_none()
+        );
+        assert!(
+            cold.read(slice(1), watch(1), &KeyRange::all(), true)
+                .is_some()
+        );
+        assert_eq!((cold.next_to_load(), cold.take_excess(start)), (None, None));
+        cold.leave(slice(1), watch(1));
+        assert_eq!(cold.next_to_load(), Some(slice(2)));
+        assert_eq!(cold.take_excess(start), None);
+        assert_eq!(cold.deadline(), Some(start + LINGER));
+        assert!(cold.take_excess(start + LINGER).is_some());
+    }
+
     #[test]
     fn a_slice_is_read_once_for_all_waiting_watches() {
         let mut cold = ColdSlices::new(SLOTS);
-        assert!(cold.read(slice(1), watch(1), &KeyRange::all()).is_none());
-        assert!(cold.read(slice(1), watch(2), &KeyRange::all()).is_none());
+        assert!(
+            cold.read(slice(1), watch(1), &KeyRange::all(), true)
+                .is_none()
+        );
+        assert!(
+            cold.read(slice(1), watch(2), &KeyRange::all(), true)
+                .is_none()
+        );
         assert_eq!(cold.next_to_load(), Some(slice(1)));
         assert_eq!(cold.next_to_load(), None);
-        let woken = cold.arrived(slice(1), None, Some([].into()));
+        let woken = cold.arrived(slice(1), Some(loaded(0, None)));
         assert_eq!(woken, BTreeSet::from([watch(1), watch(2)]));
-        assert!(cold.read(slice(1), watch(1), &KeyRange::all()).is_some());
         assert!(
-            cold.arrived(slice(9), None, Some([].into())).is_empty(),
+            cold.read(slice(1), watch(1), &KeyRange::all(), true)
+                .is_some()
+        );
+        assert!(
+            cold.arrived(slice(9), Some(loaded(0, None))).is_empty(),
             "no watch waits for this slice"
         );
     }
@@ -222,7 +342,10 @@ mod tests {
         let mut cold = ColdSlices::new(SLOTS);
         let last = SLOTS as u64 + 1;
         for id in 1..=last {
-            assert!(cold.read(slice(id), watch(id), &KeyRange::all()).is_none());
+            assert!(
+                cold.read(slice(id), watch(id), &KeyRange::all(), true)
+                    .is_none()
+            );
         }
         let requested: Vec<_> = core::iter::from_fn(|| cold.next_to_load()).collect();
         assert_eq!(
@@ -231,14 +354,18 @@ mod tests {
             "the last slice waits for a free slot"
         );
         for &id in &requested {
-            cold.arrived(id, None, Some([].into()));
+            cold.arrived(id, Some(loaded(0, None)));
         }
         assert_eq!(cold.next_to_load(), None, "every slot is in use by a watch");
         cold.leave(slice(2), watch(2));
         assert_eq!(cold.next_to_load(), Some(slice(last)));
-        assert!(cold.read(slice(1), watch(1), &KeyRange::all()).is_some());
         assert!(
-            cold.read(slice(2), watch(2), &KeyRange::all()).is_none(),
+            cold.read(slice(1), watch(1), &KeyRange::all(), true)
+                .is_some()
+        );
+        assert!(
+            cold.read(slice(2), watch(2), &KeyRange::all(), true)
+                .is_none(),
             "the slice that its watch left was evicted"
         );
     }
@@ -247,23 +374,29 @@ mod tests {
     fn a_slice_that_was_read_for_other_keys_is_read_again_while_its_readers_continue() {
         let (mut cold, id) = (ColdSlices::new(SLOTS), slice(1));
         let (first, second) = (KeyRange::new(b"a", b"c"), KeyRange::new(b"b", b"d"));
-        assert!(cold.read(id, watch(1), &first).is_none());
+        assert!(cold.read(id, watch(1), &first, true).is_none());
         assert_eq!(cold.next_to_load(), Some(id));
-        cold.arrived(id, Some([first.clone()].into()), Some([].into()));
-        assert!(cold.read(id, watch(1), &first).is_some() && cold.is_skipped(id));
-        assert!(cold.read(id, watch(2), &second).is_none());
+        cold.arrived(id, Some(loaded(0, Some([first.clone()].into()))));
+        assert!(cold.read(id, watch(1), &first, true).is_some() && cold.is_skipped(id));
+        assert!(cold.read(id, watch(2), &second, true).is_none());
         assert_eq!((cold.next_to_load(), cold.next_to_load()), (Some(id), None));
-        assert!(cold.read(id, watch(1), &first).is_some());
+        assert!(cold.read(id, watch(1), &first, true).is_some());
         let (inner, empty) = (KeyRange::new(b"b", b""), KeyRange::new(b"z", b"a"));
         let all = [inner, second, empty, first];
-        cold.arrived(id, Some(outermost(all.to_vec())), Some([].into()));
-        assert!(all.iter().all(|it| cold.read(id, watch(2), it).is_some()));
+        cold.arrived(id, Some(loaded(0, Some(outermost(all.to_vec())))));
+        assert!(
+            all.iter()
+                .all(|it| cold.read(id, watch(2), it, true).is_some())
+        );
     }
 
     #[test]
     fn no_slice_is_read_for_a_watch_that_has_left() {
         let mut cold = ColdSlices::new(SLOTS);
-        assert!(cold.read(slice(1), watch(1), &KeyRange::all()).is_none());
+        assert!(
+            cold.read(slice(1), watch(1), &KeyRange::all(), true)
+                .is_none()
+        );
         cold.leave(slice(1), watch(1));
         assert_eq!(cold.next_to_load(), None);
     }

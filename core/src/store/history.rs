@@ -545,6 +545,17 @@ impl History {
         self.closed.iter().map(|slice| &slice.info)
     }
 
+    /// The slices from `first` on while they are only on disk, each with its last v3 revision.
+    pub(super) fn cold_slices(
+        &self,
+        first: SliceId,
+    ) -> impl Iterator<Item = (&SliceInfo, V3Revision)> {
+        let later = self
+            .closed
+            .range(self.closed.partition_point(|it| it.info.last < first)..);
+        later.map_while(|it| it.events.is_none().then_some((&*it.info, it.revision)))
+    }
+
     pub(super) fn open_rows(&self) -> &[Arc<Event>] {
         &self.open.events
     }

@@ -79,7 +79,7 @@ pub use space::{Usage, slices_to_evict};
 pub use stats::{Count, LeaseStats, StoreStats};
 pub use tag::RevisionTag;
 pub use watch::{Filter, WatchOutput};
-pub use watches::Watches;
+pub use watches::{HistoryRequest, HistoryResponse, KeyVisitor, Watches};
 
 #[doc(hidden)]
 pub use CachedResponse as Answer;

@@ -14,24 +14,29 @@ mod fan_out;
 mod intervals;
 mod key_index;
 mod ranges;
+mod search;
 
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
 use core::num::NonZeroUsize;
 
 use super::Store;
-use super::cold::{ColdSlices, outermost};
+use super::cold::{ColdSlices, Coverage, Loaded, outermost};
 use super::event::Event;
 use super::history::{Change, HistoryLost, SliceEvents, SliceId};
 use super::v3::{KeyRange, Watch, WatchUpdate};
 use super::watch::{Filter, WatchOutput};
 use crate::ids::{V2Index, WatchId};
 use crate::protocol::{EndReason, Failover, Path};
+use crate::time::Instant;
 use crate::work::Meter;
 use fan_out::FanOut;
 use key_index::KeyIndexes;
 use ranges::{Ranges, position};
+use search::Searched;
+pub use search::{HistoryRequest, HistoryResponse, KeyVisitor};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Api {
@@ -100,6 +105,8 @@ struct Cursor {
     credit: i64,
     state: State,
     slice: Option<SliceId>,
+    searched: Option<Box<Searched>>,
+    needs_previous: bool,
     /// Whether the member made this watch lag to shed load, and it has not caught up since.
     is_demoted: bool,
     failover: Failover,
@@ -113,6 +120,8 @@ impl Cursor {
             credit: credit as i64,
             state: State::Idle,
             slice: None,
+            searched: None,
+            needs_previous: true,
             is_demoted: false,
             failover,
         }
@@ -149,6 +158,8 @@ pub struct Watches {
     cursors: BTreeMap<WatchId, Cursor>,
     live: BTreeMap<Path, Listeners>,
     lagging: BTreeSet<WatchId>,
+    /// The waiting watches for which history has yet to be searched: see `search`.
+    unsearched: BTreeSet<WatchId>,
     last_scanned: WatchId,
     cold: ColdSlices,
     seen: V2Index,
@@ -181,6 +192,7 @@ impl Watches {
             cursors: BTreeMap::new(),
             live: BTreeMap::new(),
             lagging: BTreeSet::new(),
+            unsearched: BTreeSet::new(),
             last_scanned: WatchId::ZERO,
             cold: ColdSlices::new(cold_max),
             seen: store.recorded_revision(),
@@ -343,6 +355,7 @@ impl Watches {
         self.ranges.live = Default::default();
         self.ranges.seen = store.recorded_v3_revision();
         self.lagging.clear();
+        self.unsearched.clear();
         self.seen = store.recorded_revision();
         let watches: Vec<_> = self.cursors.keys().copied().collect();
         for watch in watches {
@@ -380,11 +393,19 @@ impl Watches {
         keys: Option<Arc<[KeyRange]>>,
         events: Result<SliceEvents, HistoryLost>,
     ) {
+        let coverage = keys.map(|keys| Coverage {
+            previous: keys.clone(),
+            keys,
+        });
+        let loaded = events.ok().map(|events| search::loaded(events, coverage));
+        self.on_slice_loaded(store, slice, loaded);
+    }
+
+    fn on_slice_loaded(&mut self, store: &Store, slice: SliceId, loaded: Option<Loaded>) {
         // `last_copy` may be from an earlier read of this slice, without the values of other keys.
         self.last_copy = None;
-        let events = events.ok();
-        let lost = events.is_none();
-        for watch in self.cold.arrived(slice, keys, events) {
+        let lost = loaded.is_none();
+        for watch in self.cold.arrived(slice, loaded) {
             // If retention dropped the slice meanwhile, its readers end as cleared instead.
             let cursor = &self.cursors[&watch];
             if lost && cursor.state == State::Waiting && cursor.next >= cursor.floor(store) {
@@ -393,6 +414,20 @@ impl Watches {
                 self.set_state(watch, State::Lagging);
             }
         }
+    }
+
+    /// Drops the cached slices beyond their limit in bytes. The store passes them on to be freed.
+    pub(crate) fn trim_cache(&mut self, now: Instant, store: &mut Store) {
+        while let Some((slice, events)) = self.cold.take_excess(now) {
+            self.indexes.forget(slice);
+            if let Some(garbage) = &mut store.history.garbage {
+                garbage.push(events);
+            }
+        }
+    }
+
+    pub(crate) fn cache_deadline(&self) -> Option<Instant> {
+        self.cold.deadline()
     }
 
     /// Ends all watches and refuses new ones, when the member shuts down.
@@ -593,11 +628,15 @@ impl Watches {
             State::Lagging => {
                 self.lagging.remove(&watch);
             }
-            State::Idle | State::Waiting => {}
+            State::Waiting => {
+                self.unsearched.remove(&watch);
+            }
+            State::Idle => {}
         }
         let cursor = self.cursors.get_mut(&watch).expect("it was there above");
         cursor.state = state;
         cursor.is_demoted &= state != State::Live;
+        cursor.searched.take_if(|it| it.end <= cursor.next);
         if !matches!(state, State::Lagging | State::Waiting)
             && let Some(slice) = cursor.slice.take()
         {
@@ -613,6 +652,9 @@ impl Watches {
             },
             State::Lagging => {
                 self.lagging.insert(watch);
+            }
+            State::Waiting if cursor.searched.is_none() => {
+                self.unsearched.insert(watch);
             }
             State::Idle | State::Waiting => {}
         }

@@ -514,10 +514,7 @@ impl Driver {
             Output::PurgeTables { index } => self.workers.send(CheckpointMail::Purge(index)),
             Output::SendSnapshot { to } => self.workers.send(CheckpointMail::PinSnapshot(to)),
             Output::DropSnapshot { last } => self.workers.send(CheckpointMail::Discard(last)),
-            Output::ReadHistory { slice } => {
-                let keys = self.replica.watches().watched_keys(slice);
-                self.workers.read((slice, keys.unwrap_or_default()));
-            }
+            Output::ReadHistory { slice } => self.workers.read(self.replica.history_request(slice)),
             Output::Reply { request, result } => {
                 self.finish_join(request, &result);
                 // A store error, such as a missing key, is a normal answer and not a failure.

@@ -35,13 +35,21 @@ impl Driver {
                 watch,
                 filter,
                 credit,
+                needs_previous,
                 ..
-            } => Input::WatchV3 {
-                stream,
-                watch,
-                filter,
-                credit,
-            },
+            } => {
+                let open = Input::WatchV3 {
+                    stream,
+                    watch,
+                    filter,
+                    credit,
+                };
+                self.replica.handle_input_for(now, open, failover);
+                if needs_previous {
+                    return;
+                }
+                Input::OmitPreviousValues { watch }
+            }
             V3Mail::Control(stream, control) => Input::control(stream, control),
         };
         self.replica.handle_input_for(now, input, failover);

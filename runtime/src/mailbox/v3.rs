@@ -56,6 +56,7 @@ pub(crate) enum V3Mail {
         watch: WatchId,
         filter: Watch,
         credit: u32,
+        needs_previous: bool,
         failover: Failover,
     },
     Control(u64, WatchControl),

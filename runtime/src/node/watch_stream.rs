@@ -105,17 +105,37 @@ impl WatchChannel {
     }
 }
 
-impl WatchLink for WatchChannel {
-    fn open(&mut self, filter: Watch, credit: u32) -> Result<WatchId, RequestError> {
+impl WatchChannel {
+    fn open_watch(
+        &self,
+        filter: Watch,
+        credit: u32,
+        needs_previous: bool,
+    ) -> Result<WatchId, RequestError> {
         let watch = WatchId(self.node.shared.v3.next_id());
         self.node.offer(Mail::V3(V3Mail::Watch {
             stream: self.stream,
             watch,
             filter,
             credit,
+            needs_previous,
             failover: self.node.failover,
         }))?;
         Ok(watch)
+    }
+}
+
+impl WatchLink for WatchChannel {
+    fn open(&mut self, filter: Watch, credit: u32) -> Result<WatchId, RequestError> {
+        self.open_watch(filter, credit, true)
+    }
+
+    fn open_without_previous(
+        &mut self,
+        filter: Watch,
+        credit: u32,
+    ) -> Result<WatchId, RequestError> {
+        self.open_watch(filter, credit, false)
     }
 
     fn send(&self, control: WatchControl) {

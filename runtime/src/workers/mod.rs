@@ -6,13 +6,13 @@ pub(crate) mod times;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use quorate_core::store::HistoryRequest;
 use quorate_storage::metrics::Metrics;
 use quorate_storage::rows::Bytes;
 use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report};
 use quorate_storage::snapshot::SharedLookup;
 use quorate_storage::workers::{Checkpointer, WalWriter};
 
-use self::history::SliceRead;
 use crate::error::Fatal;
 use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
@@ -28,7 +28,7 @@ const CHECKPOINT_NICE_STEPS: i32 = 5;
 pub(crate) struct Workers {
     pub(crate) log: Arc<Inbox<LogMail>>,
     pub(crate) checkpoints: Arc<Inbox<CheckpointMail>>,
-    pub(crate) history: Arc<Inbox<SliceRead>>,
+    pub(crate) history: Arc<Inbox<HistoryRequest>>,
 }
 
 /// A send fails only if the worker has died, and then its error is in the driver's inbox.
@@ -68,8 +68,8 @@ impl Workers {
         let _ = self.checkpoints.send(mail);
     }
 
-    pub(crate) fn read(&self, slice: SliceRead) {
-        let _ = self.history.send(slice);
+    pub(crate) fn read(&self, request: HistoryRequest) {
+        let _ = self.history.send(request);
     }
 }
 

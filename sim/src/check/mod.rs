@@ -435,6 +435,7 @@ impl Checks {
                 let revision = replica.store().v3_revision();
                 record.v3.watches.reclaim_credit(*watch, *bytes, revision);
             }
+            Input::OmitPreviousValues { watch } => record.v3.watches.omit_previous(*watch),
             Input::Unwatch { watch } => record.v3.watches.close(*watch),
             Input::CloseStream { stream } => record.v3.watches.close_stream(*stream),
             Input::Checkpointed { applied } => {
@@ -444,7 +445,9 @@ impl Checks {
                 record.maintenance.on_checkpoint_durable();
                 record.just_checkpointed = true;
             }
-            Input::HistoryRead { .. } | Input::HistoryReadFor { .. } => {
+            Input::HistoryRead { .. }
+            | Input::HistoryReadFor { .. }
+            | Input::HistorySearched(_) => {
                 record.oldest_event = replica.store().oldest_available();
             }
             Input::CheckpointFailed { .. } => record.maintenance.on_checkpoint_failed(now),

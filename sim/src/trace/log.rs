@@ -109,6 +109,9 @@ pub(crate) fn input_line(node_index: usize, input: &Input) -> String {
         Input::HistoryRead { slice, events } | Input::HistoryReadFor { slice, events, .. } => {
             format!("n{node_index} < slice {slice}: {}", events.is_ok())
         }
+        Input::HistorySearched(it) => {
+            format!("n{node_index} < slice {}: {}", it.slice(), !it.is_lost())
+        }
         Input::Propose { request, command } => {
             let (description, _) = labels::command(command);
             format!("n{node_index} < {request} {description}")

@@ -121,17 +121,16 @@ impl Simulation {
             .draw_at(Purpose::DISK_CORRUPTION, node_index, count);
         let site = (Place::Node(node_index), count);
         let fails = self.ctx.injects(Fault::READ_ERROR, 30, site, &mut draw);
-        let read = (!fails)
-            .then(|| self.storages.read_history(node_index, slice))
-            .flatten();
-        if fails || read.is_none() && self.storages.is_slice_hit(node_index, slice) {
+        let response = self.storages.read_history(node_index, slice);
+        if fails || response.is_lost() && self.storages.is_slice_hit(node_index, slice) {
             self.checks.on_history_unreadable(node_index);
         }
         let events = Err(HistoryLost);
-        self.step_replica(
-            node_index,
-            read.unwrap_or(Input::HistoryRead { slice, events }),
-        )
+        let input = match fails {
+            true => Input::HistoryRead { slice, events },
+            false => Input::HistorySearched(response),
+        };
+        self.step_replica(node_index, input)
     }
 
     /// May arm a crash (P2) in the next WAL write, which leaves the tables ahead of the log.

@@ -51,6 +51,14 @@ impl Watches {
             self.end(watch, EndReason::Cleared { oldest });
             return 1;
         }
+        if let Some(end) = cursor.searched.as_ref().and_then(|it| it.quiet_until(next)) {
+            cursor.next = end;
+            if let Some(slice) = cursor.slice.take() {
+                self.cold.leave(slice, watch);
+            }
+            self.recompute_state(watch);
+            return 1;
+        }
         let location = match api {
             Api::V2 => store.locate(next),
             Api::V3 => Some(store.locate_v3(next.0.cast_signed())),
@@ -65,7 +73,8 @@ impl Watches {
                     self.cold.leave(slice, watch);
                 }
                 cursor.slice = Some(info.id);
-                let Some(events) = self.cold.read(info.id, watch, &cursor.filter.keys()) else {
+                let (keys, needs_previous) = (cursor.filter.keys(), cursor.needs_previous);
+                let Some(events) = self.cold.read(info.id, watch, &keys, needs_previous) else {
                     self.set_state(watch, State::Waiting);
                     return 1;
                 };

@@ -30,6 +30,10 @@ impl KeyIndexes {
         self.0.retain(|index| index.slice >= first);
     }
 
+    pub(super) fn forget(&mut self, slice: SliceId) {
+        self.0.retain(|index| index.slice != slice);
+    }
+
     /// The index of `slice`, which is empty if it is new. The least recently used one makes way.
     pub(super) fn of(&mut self, slice: SliceId) -> &mut KeyIndex {
         let found = self.0.iter().rposition(|it| it.slice == slice);

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_core::store::v3::KeyRange;
-use quorate_core::store::{SliceId, Value};
+use quorate_core::store::{KeyVisitor, SliceId, Value};
 use quorate_core::wal::slice::{self, SliceRecords};
 use quorate_core::wal::{Files as _, WalError};
 use serde::{Deserialize, Serialize};
@@ -203,6 +203,15 @@ fn append_page<K: AsRef<[u8]>>(file: &mut Vec<u8>, entries: &[(K, Target)]) -> P
     append(file, &page)
 }
 
+/// Decodes the next entry of a page. Its key replaces `key`, which is that of the entry before.
+fn take_entry(rest: &mut &[u8], key: &mut Vec<u8>) -> Option<Target> {
+    let (shared, suffix, target): (usize, &[u8], Target);
+    ((shared, suffix, target), *rest) = postcard::take_from_bytes(rest).ok()?;
+    key.truncate(shared);
+    key.extend_from_slice(suffix);
+    Some(target)
+}
+
 fn append(file: &mut Vec<u8>, bytes: &[u8]) -> Pointer {
     let offset = file.len() as u64;
     file.extend_from_slice(bytes);
@@ -259,6 +268,15 @@ impl SliceFiles {
             Some(false)
         });
         found.unwrap_or(true)
+    }
+
+    /// Shows `visitor` the keys of the slice that it wants. False if the index cannot be read.
+    pub(super) fn visit_keys(&self, id: SliceId, visitor: &mut KeyVisitor<'_>) -> bool {
+        let visited = self.query_stored(id, |index| {
+            let root = index.cached_summary()?.keys;
+            index.visit_keys(root, visitor)
+        });
+        visited.is_some()
     }
 
     /// Whether the slice has an event for a key in `range` that `is_wanted`. True if it cannot be
@@ -369,7 +387,7 @@ impl SliceFiles {
     fn query_stored<T>(
         &self,
         id: SliceId,
-        read: impl Fn(&mut Reader<'_>) -> Option<T>,
+        read: impl FnOnce(&mut Reader<'_>) -> Option<T>,
     ) -> Option<T> {
         let found = read(&mut Reader::new(self, id));
         if found.is_none() && !self.is_low_on_space.load(Ordering::Relaxed) {
@@ -428,10 +446,7 @@ impl<'a> Reader<'a> {
         let bytes = self.cached(page.hash, |it| it.read_verified(page))?;
         let (mut rest, mut key) = (&bytes[..], Vec::new());
         while !rest.is_empty() {
-            let (shared, suffix, target): (usize, &[u8], Target);
-            ((shared, suffix, target), rest) = postcard::take_from_bytes(rest).ok()?;
-            key.truncate(shared);
-            key.extend_from_slice(suffix);
+            let target = take_entry(&mut rest, &mut key)?;
             let continues = match target {
                 _ if *key < *from => true,
                 Target::Page(child) => self.scan(child, from, visit)?,
@@ -442,6 +457,20 @@ impl<'a> Reader<'a> {
             }
         }
         Some(true)
+    }
+
+    /// Like `scan`, but skips ahead after each key to the next that `visitor` wants.
+    fn visit_keys(&mut self, page: Pointer, visitor: &mut KeyVisitor<'_>) -> Option<()> {
+        let bytes = self.cached(page.hash, |it| it.read_verified(page))?;
+        let (mut rest, mut key) = (&bytes[..], Vec::new());
+        while let Some(wanted) = visitor.next_wanted().filter(|_| !rest.is_empty()) {
+            match take_entry(&mut rest, &mut key)? {
+                _ if *key < *wanted => {}
+                Target::Page(child) => self.visit_keys(child, visitor)?,
+                Target::Key { .. } | Target::Value(_) => visitor.visit(&key),
+            }
+        }
+        Some(())
     }
 
     fn cached_summary(&mut self) -> Option<Summary> {

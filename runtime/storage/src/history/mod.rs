@@ -28,7 +28,7 @@ use quorate_core::store::{
 };
 use quorate_core::wal::slice::SliceRecords;
 use quorate_core::wal::{FileError, Files, WalError, slice};
-pub use reader::{read, read_for};
+pub use reader::{read, read_for, serve};
 use serde::{Deserialize, Serialize};
 use tracing::{error, warn};
 
@@ -186,6 +186,16 @@ pub fn write(
     closed: &ClosedSlice,
     writer: Option<&mut Writer>,
 ) -> Result<u64, WalError> {
+    write_observed(files, closed, writer, &mut |_| {})
+}
+
+/// Like [`write()`], and passes each event to `on_event`.
+pub(crate) fn write_observed(
+    files: &Directory,
+    closed: &ClosedSlice,
+    writer: Option<&mut Writer>,
+    on_event: &mut dyn FnMut(&Event),
+) -> Result<u64, WalError> {
     assert_eq!(
         closed.events.len() as u64,
         closed.info.rows,
@@ -199,7 +209,9 @@ pub fn write(
     let (mut index, mut hash) = (index::Builder::default(), None);
     let records = (0..header_records + closed.events.len()).map(|position| {
         let record = header.take().unwrap_or_else(|| {
-            let row = Row::Event(Arc::clone(&closed.events[position - header_records])).encode();
+            let event = &closed.events[position - header_records];
+            on_event(event);
+            let row = Row::Event(Arc::clone(event)).encode();
             match &mut writer {
                 Some(writer) => writer.pack(RowKind::Event, row),
                 None => row,

@@ -6,7 +6,10 @@
 use std::sync::Arc;
 
 use quorate_core::store::v3::KeyRange;
-use quorate_core::store::{Event, HistoryLost, Outline, SliceEvents, SliceId, SliceReader, Value};
+use quorate_core::store::{
+    Event, HistoryLost, HistoryRequest, HistoryResponse, Outline, SliceEvents, SliceId,
+    SliceReader, Value,
+};
 use quorate_core::wal::{Files as _, slice};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -29,22 +32,38 @@ struct Locator {
 
 /// Reads a slice with all its values.
 pub fn read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
-    let events = with_values(files.read_outline(id)?, &|_| true, |locators| {
+    let events = with_values(files.read_outline(id)?, &|_| [true; 2], |locators| {
         let decoded = decode_locators(locators).ok_or("it contains an invalid event record")?;
         files.read_values(&decoded, locators)
     });
     events.inspect_err(|_| files.note_failure(id))
 }
 
-/// Reads a slice for the watches of [`keys`](quorate_core::store::Watches::watched_keys): see
-/// [`Input::HistoryReadFor`](quorate_core::replica::Input::HistoryReadFor).
-pub fn read_for(files: &SliceFiles, id: SliceId, keys: &[KeyRange]) -> Result<SliceEvents, String> {
+/// Reads and searches history for lagging watches.
+pub fn serve(files: &SliceFiles, request: HistoryRequest) -> HistoryResponse {
+    let id = request.slice();
+    request.serve(
+        |keys, previous| read_for(files, id, keys, previous).map_err(|what| files.lost(id, &what)),
+        &mut |slice, visitor| files.visit_keys(slice, visitor),
+    )
+}
+
+/// Reads a slice with the values of `keys`, and the previous values of `previous`: see
+/// [`HistoryRequest::serve`].
+pub fn read_for(
+    files: &SliceFiles,
+    id: SliceId,
+    keys: &[KeyRange],
+    previous: &[KeyRange],
+) -> Result<SliceEvents, String> {
     if !files.may_change(id, keys) {
         return Ok([].into());
     }
     let is_watched = |event: &Event| {
-        let begun = &keys[..keys.partition_point(|it| *it.key <= event.path[..])];
-        begun.last().is_some_and(|it| it.contains(&event.path))
+        [keys, previous].map(|keys| {
+            let begun = &keys[..keys.partition_point(|it| *it.key <= event.path[..])];
+            begun.last().is_some_and(|it| it.contains(&event.path))
+        })
     };
     with_values(files.cached_outline(id)?, &is_watched, |locators| {
         let resolved = files.resolve(locators);
@@ -52,10 +71,11 @@ pub fn read_for(files: &SliceFiles, id: SliceId, keys: &[KeyRange]) -> Result<Sl
     })
 }
 
-/// The events of `outline`. `resolve` gets the locators of the selected ones; the others remain.
+/// The events of `outline`. `is_selected` decides on an event's value and its previous value.
+/// `resolve` gets the locators of the selected ones; the others remain.
 fn with_values(
     outline: Outline,
-    is_selected: &dyn Fn(&Event) -> bool,
+    is_selected: &dyn Fn(&Event) -> [bool; 2],
     resolve: impl FnOnce(&mut [&mut Value]) -> Result<(), String>,
 ) -> Result<SliceEvents, String> {
     if outline.omitted.is_empty() {
@@ -66,14 +86,16 @@ fn with_values(
     drop(outline);
     let mut locators = Vec::new();
     for (row, [value_bytes, previous_bytes]) in rows.iter_mut().zip(&*omitted) {
-        if is_selected(row) {
+        // A length of zero means that the event has the value itself, not a locator.
+        let [value, previous] = is_selected(row);
+        let (value, previous) = (value && *value_bytes > 0, previous && *previous_bytes > 0);
+        if value || previous {
             let event = Arc::make_mut(row);
             let before = event.previous.as_mut().and_then(|it| it.value.as_mut());
-            // A length of zero means that the event has the value itself, not a locator.
-            if *value_bytes > 0 {
+            if value {
                 locators.extend(event.node.value.as_mut());
             }
-            if *previous_bytes > 0 {
+            if previous {
                 locators.extend(before);
             }
         }

@@ -22,6 +22,9 @@ use crate::disk::Limits;
 /// Shorter sequences are indexed value by value.
 const RUN_LENGTH_DIVISOR: usize = 32;
 
+/// An entry of a list has a hash of eight bytes between two varints.
+const ENTRY_BYTES_MIN: usize = 10;
+
 /// A run's values, sorted by ID, each with its offset in the file.
 pub(super) type Entries = Arc<[(ValueId, u32)]>;
 
@@ -211,7 +214,10 @@ impl Run {
         if xxh3_64(list) != self.hash {
             return None;
         }
-        let (mut entries, mut offset) = (Vec::new(), self.start.offset);
+        let (mut entries, mut offset) = (
+            Vec::with_capacity(list.len() / ENTRY_BYTES_MIN),
+            self.start.offset,
+        );
         while !list.is_empty() {
             let value: ValueRef;
             (value, list) = postcard::take_from_bytes(list).ok()?;

@@ -36,7 +36,7 @@ use tracing::error;
 pub use writer::Writer;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::disk::{Disk, Limits, Mode, read_range, unless_missing};
+use crate::disk::{Disk, File, Limits, Mode, read_range, unless_missing};
 use crate::sync::lock;
 
 /// The subdirectory of the tables that has the value files. It is created with the first of them.
@@ -84,6 +84,9 @@ pub(crate) struct Location {
     pub(crate) file: u32,
     offset: u32,
 }
+
+/// The file from which a series of lookups has last read a list, and its number.
+type LastFile = Option<(u32, Box<dyn File>)>;
 
 /// The value files of one directory of tables; installing a snapshot creates another. Its methods
 /// block.
@@ -226,13 +229,13 @@ impl Values {
     /// Finds a value, and indexes further files if necessary. A corrupt list of values is noted.
     pub(crate) fn locate(&self, value: &ValueRef) -> io::Result<Option<Location>> {
         loop {
-            let found = self.locate_indexed(value.id)?;
+            let found = self.locate_indexed(value.id, &mut None)?;
             if found.is_some() {
                 return Ok(found);
             }
             if !self.index_next(value.id.index)? {
                 // Another thread may have indexed the last file meanwhile.
-                return self.locate_indexed(value.id);
+                return self.locate_indexed(value.id, &mut None);
             }
         }
     }
@@ -245,7 +248,7 @@ impl Values {
         }
     }
 
-    fn locate_indexed(&self, id: ValueId) -> io::Result<Option<Location>> {
+    fn locate_indexed(&self, id: ValueId, last: &mut LastFile) -> io::Result<Option<Location>> {
         loop {
             // The index has an entry for the value itself (`other`), or for a `run` of adjacent
             // values that may include it, or both. A run's part of the list must be searched.
@@ -254,7 +257,7 @@ impl Values {
                 return Ok(other);
             };
             let file = run.start.file;
-            match self.entries(&run) {
+            match self.entries(&run, last) {
                 Ok(entries) => {
                     let found = entries.binary_search_by_key(&id, |(id, _)| *id).ok();
                     let found = found.map(|at| Location {
@@ -270,12 +273,17 @@ impl Values {
         }
     }
 
-    fn entries(&self, run: &Run) -> io::Result<Entries> {
+    fn entries(&self, run: &Run, last: &mut LastFile) -> io::Result<Entries> {
         if let Some(entries) = &run.entries {
             return Ok(Entries::clone(entries));
         }
-        let file = self.disk.open(&self.path(run.start.file), Mode::Read)?;
+        let number = run.start.file;
+        let file = match last.take() {
+            Some((open, file)) if open == number => file,
+            Some(_) | None => self.disk.open(&self.path(number), Mode::Read)?,
+        };
         let list = read_range(&*file, run.list.clone())?;
+        *last = Some((number, file));
         let entries = run.decode(&list).ok_or_else(file::corrupt_list)?;
         self.lock().index.cache(run, &entries, self.disk.limits());
         Ok(entries)
@@ -434,8 +442,8 @@ impl Values {
 
     /// Whether the value is known to be stored. If so, a collection in progress keeps it. If not,
     /// the caller writes it, and a second copy does no harm.
-    fn retain(&self, id: ValueId) -> bool {
-        let Ok(Some(Location { file, .. })) = self.locate_indexed(id) else {
+    fn retain(&self, id: ValueId, last: &mut LastFile) -> bool {
+        let Ok(Some(Location { file, .. })) = self.locate_indexed(id, last) else {
             return false;
         };
         let mut state = self.lock();

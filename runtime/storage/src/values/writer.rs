@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_core::store::{Event, RowKind};
+use quorate_core::store::{NodeState, RowKind};
 
 use super::packed::pack;
 use super::{ValueId, ValueRef, Values, file};
@@ -25,6 +25,8 @@ pub struct Writer {
     /// The first error. Later values are ignored, and `finish` reports it.
     error: Option<io::Error>,
     written: u64,
+    /// After `retain_all`, the values that need no further lookup.
+    known: Option<HashSet<ValueId>>,
 }
 
 /// An unfinished file, which is removed on drop.
@@ -51,6 +53,7 @@ impl Writer {
             open: None,
             error: None,
             written: 0,
+            known: None,
         }
     }
 
@@ -61,24 +64,49 @@ impl Writer {
         packed.unwrap_or(row)
     }
 
-    pub(crate) fn add_values_of(&mut self, events: &[Arc<Event>]) {
-        let bytes_min = self.values.disk.limits().value_bytes_min;
-        for node in events.iter().map(|event| &event.node) {
-            let value = node.value.as_ref().filter(|it| it.len() >= bytes_min);
-            if let Some(value) = value
-                && let Some(reference) = ValueRef::new(node.modified.revision.0, value)
-            {
-                self.add(reference, value);
-            }
+    /// Adds the value of `node`, if that is large.
+    pub(crate) fn add_value_of(&mut self, node: &NodeState) {
+        if let Some((reference, value)) = self.large_value(node) {
+            self.add(reference, value);
         }
+    }
+
+    /// Looks up the values of `nodes` ahead of their rows, which come in another order than the
+    /// files' lists, and would each read one. Calls `on_step` twice for each large value.
+    pub(crate) fn retain_all<'a>(
+        &mut self,
+        nodes: impl Iterator<Item = &'a NodeState>,
+        mut on_step: impl FnMut(),
+    ) {
+        let values = nodes.filter_map(|node| self.large_value(node));
+        let mut ids = Vec::from_iter(values.inspect(|_| on_step()).map(|(it, _)| it.id));
+        ids.sort_unstable();
+        let (mut known, mut last) = (HashSet::with_capacity(ids.len()), None);
+        let ids = ids.into_iter().inspect(|_| on_step());
+        known.extend(ids.filter(|&id| self.values.retain(id, &mut last)));
+        self.known = Some(known);
+    }
+
+    fn large_value<'a>(&self, node: &'a NodeState) -> Option<(ValueRef, &'a [u8])> {
+        let bytes_min = self.values.disk.limits().value_bytes_min;
+        let value = node.value.as_ref().filter(|it| it.len() >= bytes_min)?;
+        Some((ValueRef::new(node.modified.revision.0, value)?, value))
     }
 
     /// Adds a value, unless it is stored already.
     pub(crate) fn add(&mut self, reference: ValueRef, value: &[u8]) {
+        if self
+            .known
+            .as_mut()
+            .is_some_and(|it| !it.insert(reference.id))
+        {
+            return;
+        }
         let is_open = |open: &OpenFile| open.ids.contains(&reference.id);
         // If a finished file has the value, `retain` also keeps a garbage collection from deleting
         // it.
-        if !self.open.as_ref().is_some_and(is_open) && !self.values.retain(reference.id) {
+        if !self.open.as_ref().is_some_and(is_open) && !self.values.retain(reference.id, &mut None)
+        {
             self.append(reference, value);
         }
     }

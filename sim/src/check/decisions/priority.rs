@@ -21,6 +21,7 @@ pub(super) struct Priorities {
     was_unhealthy: bool,
     /// The same two at its last step.
     health: (bool, bool),
+    is_paced: bool,
     /// The time and the commit index of its last announcement.
     announced: (Instant, Index),
     owes_announcement: bool,
@@ -141,6 +142,9 @@ impl Checks {
             state.was_healthy |= is_healthy;
             state.was_unhealthy |= is_unhealthy;
         }
+        // A member with a slow checkpoint may announce zero, whether or not it has a priority.
+        state.is_paced = replica.is_paced();
+        state.was_unhealthy |= state.is_paced;
         let Some((may, must)) = state.expected.take() else {
             return Ok(());
         };
@@ -188,6 +192,7 @@ impl Checks {
 impl Priorities {
     pub(super) fn on_idle(&mut self, node_index: usize) -> Verdict {
         (self.was_healthy, self.was_unhealthy) = self.health;
+        self.was_unhealthy |= self.is_paced;
         ensure(!self.owes_announcement, "V14", &[node_index], || {
             format!("n{node_index} no longer announces its priority")
         })

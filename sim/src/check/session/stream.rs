@@ -144,7 +144,10 @@ impl StreamCheck {
                 options,
                 ref batch,
             } => {
-                let events = batch.events().map(|it| (it.is_delete, it.kv, it.prev_kv));
+                let sent = |previous: Option<_>| previous.filter(|_| options.prev_kv);
+                let events = batch
+                    .events()
+                    .map(|it| (it.is_delete, it.kv, sent(it.prev_kv)));
                 let watch = self
                     .open
                     .get_mut(&id)
@@ -160,7 +163,8 @@ impl StreamCheck {
                     format!("{login:?} receives revision {revision} of the forbidden {filter:?}")
                 })?;
                 let expected = actual.model.v3.events(filter, watch.next, revision);
-                let expected = expected.map(|it| (it.is_delete, it.kv.clone(), it.prev_kv.clone()));
+                let expected =
+                    expected.map(|it| (it.is_delete, it.kv.clone(), sent(it.prev_kv.clone())));
                 let is_valid_response = !batch.is_empty() && events.eq(expected);
                 watch.next = revision + 1;
                 (watch.has_had_events, watch.needs_progress) = (true, false);

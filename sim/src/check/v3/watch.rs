@@ -28,6 +28,7 @@ struct Cursor {
     other_watches: usize,
     starts_compacted: bool,
     is_created: bool,
+    omits_previous: bool,
     /// The first revision that neither an event nor a progress notification has covered.
     next: i64,
     /// No event through this revision is undelivered. It can be ahead of `next`.
@@ -54,7 +55,14 @@ impl Cursor {
     ) -> Verdict {
         let expected = || model.events(&self.filter, self.next, revision);
         let is_next = self.is_created && (self.next..=model.revision).contains(&revision);
-        let is_exact = is_next && expected().eq(events);
+        let without_previous = |it: &KeyEvent| (it.is_delete, it.kv.clone());
+        let is_exact = is_next
+            && match self.omits_previous {
+                true => expected()
+                    .map(without_previous)
+                    .eq(events.iter().map(without_previous)),
+                false => expected().eq(events),
+            };
         ensure(is_exact, "A4", &[node_index], || {
             let expected = Vec::from_iter(expected());
             format!(
@@ -94,6 +102,12 @@ impl Watches {
             cursor.credit -= i64::from(bytes);
             cursor.reclaimed += i64::from(bytes);
             cursor.reclaimed_at = revision;
+        }
+    }
+
+    pub(in crate::check) fn omit_previous(&mut self, watch: WatchId) {
+        if let Some(cursor) = self.open.get_mut(&watch) {
+            cursor.omits_previous = true;
         }
     }
 

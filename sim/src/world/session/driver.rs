@@ -139,6 +139,7 @@ impl Simulation {
                         credit,
                     }
                 }
+                Outgoing::OmitPrevious(watch) => Input::OmitPreviousValues { watch },
                 Outgoing::Control(control) => {
                     if control == WatchControl::StreamProgress {
                         checks.on_v3_progress_request(

@@ -31,6 +31,7 @@ pub(super) enum Outgoing {
     Submit(u64, Invocation),
     /// Opens a v3 watch, with this credit.
     Open(WatchId, Watch, u32),
+    OmitPrevious(WatchId),
     Control(WatchControl),
     OpenV2(WatchId, Filter),
     CloseV2(WatchId),
@@ -110,6 +111,16 @@ impl WatchLink for Link {
         }
         let watch = WatchId(self.next_id());
         self.post(Outgoing::Open(watch, filter, credit));
+        Ok(watch)
+    }
+
+    fn open_without_previous(
+        &mut self,
+        filter: Watch,
+        credit: u32,
+    ) -> Result<WatchId, RequestError> {
+        let watch = self.open(filter, credit)?;
+        self.post(Outgoing::OmitPrevious(watch));
         Ok(watch)
     }
 

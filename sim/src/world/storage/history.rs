@@ -2,9 +2,8 @@
 
 use std::cell::Cell;
 
-use quorate_core::replica::Input;
 use quorate_core::store::v3::{Error, KeyRange, Outcome, Reply, View};
-use quorate_core::store::{HistoryLost, Outline, SliceId, SliceReader, Value};
+use quorate_core::store::{HistoryLost, HistoryResponse, Outline, SliceId, SliceReader, Value};
 use quorate_storage::history;
 
 use super::Storages;
@@ -117,22 +116,12 @@ impl Storages {
     }
 
     pub(in crate::world) fn read_history(
-        &self,
+        &mut self,
         node_index: usize,
         slice: SliceId,
-    ) -> Option<Input> {
-        let storage = &self[node_index];
-        let files = &storage.running().shared.history;
-        Some(match storage.running().watched_keys.get(&slice).cloned() {
-            Some(keys) => Input::HistoryReadFor {
-                slice,
-                events: Ok(history::read_for(files, slice, &keys).ok()?),
-                keys,
-            },
-            None => Input::HistoryRead {
-                slice,
-                events: Ok(history::read(files, slice).ok()?),
-            },
-        })
+    ) -> HistoryResponse {
+        let running = self[node_index].running_mut();
+        let request = running.history_requests.remove(&slice);
+        history::serve(&running.shared.history, request.expect("it was requested"))
     }
 }

@@ -461,10 +461,12 @@ impl Simulation {
             }
         }
         if let Output::ReadHistory { slice } = output {
-            let watches = self.nodes.replica(node_index).watches();
-            let requested = &mut self.storages[node_index].running_mut().watched_keys;
-            requested.remove(&slice);
-            requested.extend(watches.watched_keys(slice).map(|keys| (slice, keys)));
+            let request = self.nodes[node_index]
+                .running_mut()
+                .replica
+                .history_request(slice);
+            let running = self.storages[node_index].running_mut();
+            running.history_requests.insert(slice, request);
         }
         let mail = match output {
             Output::SendSnapshot { to } => CheckpointMail::PinSnapshot(to),

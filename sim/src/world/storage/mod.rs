@@ -23,8 +23,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_core::start::{self, Facts, Stage};
-use quorate_core::store::SliceId;
-use quorate_core::store::v3::KeyRange;
+use quorate_core::store::{HistoryRequest, SliceId};
 use quorate_core::wal::WalLimits;
 use quorate_core::{BootstrapRecord, Index, LogId, NodeId, RecoveredState, V2Index, Write};
 use quorate_storage::backup_log::Cursor;
@@ -114,8 +113,7 @@ struct Running {
     /// Whether a received snapshot has failed verification since the last installation.
     has_refused_snapshot: bool,
     purge: Option<audit::PurgeStart>,
-    /// For each requested history slice, the keys whose events to read. No entry means all keys.
-    watched_keys: BTreeMap<SliceId, Arc<[KeyRange]>>,
+    history_requests: BTreeMap<SliceId, HistoryRequest>,
 }
 
 pub(super) enum Recovery {
@@ -372,7 +370,7 @@ impl Storages {
             has_snapshot: false,
             has_refused_snapshot: false,
             purge: None,
-            watched_keys: BTreeMap::new(),
+            history_requests: BTreeMap::new(),
         });
     }
 

@@ -3,6 +3,7 @@
 //! This worker also pins checkpoints for snapshots, frees disk space, and starts merges.
 
 mod invariants;
+mod progress;
 mod purge;
 mod rewrite;
 mod values;
@@ -31,6 +32,7 @@ use crate::snapshot::source::Pins;
 use crate::snapshot::{Incoming, Installed, SnapshotSource, Summary};
 use crate::tables::Tables;
 use crate::values::Writer;
+use progress::Progress;
 use purge::Purge;
 use values::Maintenance;
 
@@ -404,6 +406,15 @@ impl Checkpointer {
         let metrics = &shared.metrics().checkpoint;
         let values = shared.history.values.load_full();
         let mut writer = (shared.format_gate.allows_value_files()).then(|| Writer::new(&values));
+        let rows = store.as_ref().map_or(changes.len(), |it| it.key_count());
+        let bytes_min = writer
+            .as_ref()
+            .map_or(usize::MAX, |_| values.disk().limits().value_bytes_min);
+        let mut progress = Progress::new(&shared, changes, rows, bytes_min);
+        if let Some(writer) = &mut writer {
+            let replaced = progress::events(changes).filter_map(|it| it.previous.as_ref());
+            writer.retain_all(replaced, || progress.on_step());
+        }
         for closed in &changes.closed {
             if self.reclaimer.policy.is_evicted(&closed.info) {
                 // After a failed attempt, a purge may have removed the marker as an unlisted file.
@@ -411,23 +422,30 @@ impl Checkpointer {
                 if !history::is_evicted(&self.history, closed.info.id) {
                     history::evict(&self.history, closed.info.id)?;
                 }
+                closed.events.iter().for_each(|it| progress.on_event(it));
                 continue;
             }
-            metrics
-                .slice_bytes
-                .inc_by(history::write(&self.history, closed, writer.as_mut())?);
+            let on_event = &mut |event: &_| progress.on_event(event);
+            let bytes = history::write_observed(&self.history, closed, writer.as_mut(), on_event)?;
+            metrics.slice_bytes.inc_by(bytes);
         }
-        if let Some(writer) = &mut writer {
+        for event in &changes.history {
             // Write the values of the open slice's events before those of the other rows. They are
             // in the order of their v2 indexes, which lets one entry of the in-memory index cover
             // many of them.
-            writer.add_values_of(&changes.history);
+            if let Some(writer) = &mut writer {
+                writer.add_value_of(&event.node);
+            }
+            progress.on_event(event);
         }
         let bytes = match store {
-            Some(store) => self.rewrite(&store, writer)?,
+            Some(store) => self.rewrite(&store, writer, progress)?,
             // The handle stays in `self` after an error, so that `handle_failure` can close it
             // before reopening.
-            None => self.tables()?.ingest_with(writer, &mut changes.encode())?,
+            None => {
+                let mut rows = changes.encode().inspect(|_| progress.on_step());
+                self.tables()?.ingest_with(writer, &mut rows)?
+            }
         };
         let is_behind = self.tables()?.is_compaction_behind();
         history::remove_others(&mut self.history, &changes.slices);

@@ -13,6 +13,7 @@ use quorate_core::{Index, Instant, LogId};
 use tracing::error;
 
 use super::Checkpointer;
+use super::progress::Progress;
 use super::values::{ABORT_POLLS_MAX, POLL_INTERVAL, REPAIR};
 use crate::rows::TablesError;
 use crate::shared::{Part, Rewrite};
@@ -147,8 +148,10 @@ impl Checkpointer {
         &mut self,
         store: &Store,
         writer: Option<Writer>,
+        mut progress: Progress<'_>,
     ) -> Result<u64, TablesError> {
         let rows = store.encode().map(|(key, row)| (key, Some(row)));
+        let rows = rows.inspect(|_| progress.on_step());
         let values = self.shared.history.values.load_full();
         let bytes = Tables::rewrite(&self.directory, &values, writer, rows)?;
         (self.lacks_values, self.has_merged_files) = (false, false);

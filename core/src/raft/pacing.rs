@@ -1,0 +1,149 @@
+//! Spaces out writes, so that they keep to the rate that a slow checkpoint or a peer that catches
+//! up (`catch_up`) allows.
+//!
+//! A leader gives each write of new data a time *slot*. A follower spaces out its WAL writes, which
+//! slows its leader down only if that needs it for a quorum.
+
+use alloc::collections::BTreeMap;
+
+use crate::ids::{Index, NodeId};
+use crate::raft::timers::Timer;
+use crate::raft::{Payload, Raft};
+use crate::store::Command;
+use crate::time::{Duration, Instant};
+
+/// A slot may be this much later for a checkpoint than for a peer, because writes stop altogether
+/// if they outrun a checkpoint.
+const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(2);
+
+/// A leader hands over once its checkpoints have delayed writes for this many election timeouts.
+const HANDOVER_TIMEOUTS: u32 = 30;
+
+/// Delays belong to one period unless they are this many election timeouts apart.
+const DELAY_GAP_TIMEOUTS: u32 = 5;
+
+/// The most forwarded writes whose slots are remembered. A forgotten one gets a later slot.
+const RESERVED_MAX: usize = 1 << 16;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct WriteSlots {
+    next: Instant,
+    /// The slots of forwarded writes, by sender and ticket. Such a write is refused until its slot
+    /// has come, and its sender retries.
+    reserved: BTreeMap<(NodeId, u64), Instant>,
+    /// The first and the latest time of the period in which checkpoints have delayed writes.
+    delays: Option<(Instant, Instant)>,
+}
+
+impl Raft {
+    /// Returns when a write of this member's own client is to be proposed, unless that is now.
+    pub(crate) fn delay_write(&mut self, now: Instant, command: &Command) -> Option<Instant> {
+        let spacing = self.write_spacing(now, command)?;
+        let mut wait = self.take_write_slot(now, spacing).since(now);
+        if self.checkpoint_rate.is_some() {
+            // Writes arrive in batches, which need no delay while their mean rate is low enough.
+            wait = wait.saturating_sub(self.config.heartbeat_interval);
+        }
+        (!wait.is_zero()).then(|| now + wait)
+    }
+
+    /// Whether a forwarded write may be proposed now. Its sender retries after a refusal.
+    pub(super) fn admit_forwarded(
+        &mut self,
+        now: Instant,
+        origin: (NodeId, u64),
+        payload: &Payload,
+    ) -> bool {
+        let Payload::Command(command) = payload else {
+            return true;
+        };
+        let Some(spacing) = self.write_spacing(now, command) else {
+            self.write_slots.reserved.clear();
+            return true;
+        };
+        if !payload.is_refused_when_full() {
+            return true;
+        }
+        let reserved = self.write_slots.reserved.remove(&origin);
+        let due = reserved.unwrap_or_else(|| self.take_write_slot(now, spacing));
+        // The sender's next attempt would come a heartbeat interval later, after the slot.
+        let is_admitted = due <= now + self.config.heartbeat_interval;
+        if !is_admitted && self.write_slots.reserved.len() < RESERVED_MAX {
+            self.write_slots.reserved.insert(origin, due);
+        }
+        is_admitted
+    }
+
+    /// Returns the next slot. The latest one is well within the timeout of a request, so each
+    /// client keeps writing at least that often.
+    fn take_write_slot(&mut self, now: Instant, spacing: Duration) -> Instant {
+        let mut latest = now + 2 * self.config.election_timeout;
+        if self.checkpoint_rate.is_some() && self.catch_up_rate(now).is_none() {
+            latest = latest + CHECKPOINT_EXTRA_WAIT;
+            if self.write_slots.next > now + self.config.heartbeat_interval {
+                self.write_slots.delays = Some((self.delay_period(now).unwrap_or(now), now));
+            }
+        }
+        let due = self.write_slots.next.clamp(now, latest);
+        self.write_slots.next = due + spacing;
+        due
+    }
+
+    /// The time that must pass after `command`, or `None` if writes need not slow down.
+    fn write_spacing(&self, now: Instant, command: &Command) -> Option<Duration> {
+        let own_rate = self.checkpoint_rate.filter(|_| self.is_leader());
+        let rate = own_rate.into_iter().chain(self.catch_up_rate(now)).min()?;
+        Some(time_for(command.weight(), rate))
+    }
+
+    /// The last entry that a follower may write now, to keep to `rate`.
+    pub(super) fn last_paced(&mut self, now: Instant, persisted: Index, rate: u64) -> Index {
+        let (interval, next) = (self.config.heartbeat_interval, self.write_slots.next);
+        if let Some(wait) = next
+            .since(now)
+            .checked_sub(interval)
+            .filter(|it| !it.is_zero())
+        {
+            self.timers.set(Timer::Pace, now + wait);
+            return persisted;
+        }
+        let (mut limits, bytes) = (self.batch_limits(), u128::from(rate) * interval.as_millis());
+        limits.bytes_max = limits
+            .bytes_max
+            .min((bytes / 1_000).try_into().unwrap_or(usize::MAX));
+        let batch = self.log.slice(persisted, self.log.last().index, limits);
+        let through = batch.last().map_or(persisted, |it| it.id.index);
+        let spacing = time_for(self.log.weight(persisted, through), rate);
+        self.write_slots.next = next.max(now) + spacing.min(self.config.election_timeout);
+        through
+    }
+
+    /// Transfers leadership if this leader's checkpoints have long delayed writes, while a quorum
+    /// of its peers kept up. A follower whose own are as slow announces the priority zero.
+    pub(super) fn maybe_hand_over_paced(&mut self, now: Instant) {
+        let timeout = self.config.election_timeout;
+        let wait = timeout * HANDOVER_TIMEOUTS;
+        let is_lasting = self
+            .delay_period(now)
+            .is_some_and(|it| now.since(it) >= wait);
+        let keeps_up = |node| {
+            let declined_at = self.progress(node).and_then(|it| it.health.declined_at);
+            self.could_lead(now, node) && declined_at.is_none_or(|it| now.since(it) >= wait)
+        };
+        if is_lasting && self.is_quorum(keeps_up) {
+            self.write_slots.delays = None;
+            self.transfer_to_best_voter(now);
+        }
+    }
+
+    /// Since when this leader's checkpoints have delayed writes, if they still do.
+    fn delay_period(&self, now: Instant) -> Option<Instant> {
+        let (first, last) = self.write_slots.delays?;
+        (now.since(last) <= self.config.election_timeout * DELAY_GAP_TIMEOUTS).then_some(first)
+    }
+}
+
+/// `rate` is in bytes per second.
+fn time_for(bytes: usize, rate: u64) -> Duration {
+    Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate.max(1))
+}

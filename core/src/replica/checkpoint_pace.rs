@@ -1,0 +1,77 @@
+//! Estimates when a checkpoint will end, and the rate at which writes may fill the backlog's
+//! remaining room until then.
+
+use crate::time::{Duration, Instant};
+
+/// Until its first report, a checkpoint is assumed to take this multiple of its time so far.
+const UNREPORTED_FACTOR: u32 = 4;
+
+/// The room must last longer than the estimate by its duration, divided by this.
+const MARGIN_DIVISOR: u32 = 4;
+
+/// A checkpoint is stuck after this many election timeouts without a report. Writes then run into
+/// the backlog's limit, at which a leader hands over.
+const STUCK_TIMEOUTS: u32 = 5;
+
+/// The progress of a checkpoint that is in flight, or that is due and cannot begin yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Progress {
+    began: Instant,
+    reported_at: Instant,
+    /// The units of work that are done, and those of the whole checkpoint.
+    units: (u64, u64),
+}
+
+/// The times of a slow checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Estimate {
+    elapsed: Duration,
+    duration: Duration,
+}
+
+impl Progress {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self {
+            began: now,
+            reported_at: now,
+            units: (1, UNREPORTED_FACTOR as u64),
+        }
+    }
+
+    pub(super) fn report(&mut self, now: Instant, done: u64, total: u64) {
+        self.units = (done.max(1), total.max(done).max(1));
+        self.keep_alive(now);
+    }
+
+    pub(super) const fn keep_alive(&mut self, now: Instant) {
+        self.reported_at = now;
+    }
+
+    /// `None` if the checkpoint is stuck, or so brief that writes can just wait for its end.
+    pub(super) fn estimate(&self, now: Instant, election_timeout: Duration) -> Option<Estimate> {
+        let (elapsed, (done, total)) = (now.since(self.began), self.units);
+        // The first few reports would give a poor estimate.
+        if elapsed < election_timeout / 16
+            || now.since(self.reported_at) > election_timeout * STUCK_TIMEOUTS
+        {
+            return None;
+        }
+        let nanos = elapsed.as_nanos() * u128::from(total) / u128::from(done);
+        let duration = Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX));
+        (duration >= election_timeout / 2).then_some(Estimate { elapsed, duration })
+    }
+}
+
+impl Estimate {
+    /// The bytes per second at which `room` lasts.
+    pub(super) fn rate_for(self, room: usize) -> u64 {
+        let time = self.duration.saturating_sub(self.elapsed) + self.duration / MARGIN_DIVISOR;
+        let rate = room as u128 * 1_000_000 / time.as_micros().max(1);
+        rate.try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Whether the `bytes` since the checkpoint began will have grown to `threshold` by its end.
+    pub(super) fn reaches(self, bytes: usize, threshold: usize) -> bool {
+        bytes as u128 * self.duration.as_micros() >= threshold as u128 * self.elapsed.as_micros()
+    }
+}

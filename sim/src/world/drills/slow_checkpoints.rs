@@ -1,0 +1,97 @@
+//! B16: while slow checkpoints progress, no write fails or nears its timeout. Leadership moves
+//! only if the leader's alone are slow.
+//!
+//! The main simulation paces writes too, but its other faults would excuse their failures.
+
+use std::collections::BTreeMap;
+
+use quorate_core::replica::{Input, Output};
+use quorate_core::{Config, Duration, Instant, RequestId};
+
+use super::cluster::{Cluster, LATENCY};
+use super::requests::{call, put};
+use crate::check::{Verdict, ensure};
+use crate::rng::Draw;
+
+/// A few hundred writes.
+const BACKLOG_BYTES: usize = 128 << 10;
+const DURATION: Duration = Duration::from_secs(45);
+const WAIT_MAX: Duration = Duration::from_secs(3);
+
+pub(super) fn run(mut draw: Draw) -> Verdict {
+    let config = Config {
+        checkpoint_bytes: BACKLOG_BYTES / 4,
+        ..Config::default()
+    };
+    // The slow members, as offsets from the leader's index.
+    let (members, slow) =
+        *draw.pick::<(_, &[_])>(&[(1, &[0]), (3, &[0]), (3, &[1, 2]), (3, &[0, 1, 2])]);
+    let mut cluster = Cluster::with_members(&mut draw, 2 * LATENCY, config, members);
+    cluster.start()?;
+    let leader = cluster.leader().expect("the cluster has started");
+    for index in slow.iter().map(|offset| (leader + offset) % members) {
+        slow_down(&mut cluster, index, &mut draw);
+    }
+    write(&mut cluster, leader)?;
+    let has_moved = cluster.leader() != Some(leader);
+    let must_move = (members, slow.len()) == (3, 1);
+    ensure(has_moved == must_move, "B16", &[leader], || {
+        format!("of {members} members, {slow:?} are slow, and leadership has moved: {has_moved}")
+    })
+}
+
+fn slow_down(cluster: &mut Cluster, index: usize, draw: &mut Draw) {
+    let member = &mut cluster.members[index];
+    member.checkpoint_time = Duration::from_secs(draw.between(8, 20));
+    // The work is not proportional to the time: this percentage is done after half of it.
+    let half = draw.between(30, 70);
+    let done = |step: u64| (half * step.min(50) + (100 - half) * step.saturating_sub(50)) / 50;
+    member.checkpoint_reports = (1..=100).map(done).collect();
+    let mut policy = member.replica.policy().clone();
+    policy.checkpoint_backlog_max = Some(BACKLOG_BYTES);
+    cluster.send(index, Input::SetPolicy(policy));
+    // Stands for the report of an earlier checkpoint.
+    cluster.send(index, Input::CheckpointProgress { done: 1, total: 1 });
+}
+
+/// Two clients write for [`DURATION`], or until another member leads.
+fn write(cluster: &mut Cluster, leader: usize) -> Verdict {
+    let (end, mut last_id) = (cluster.now + DURATION, 0);
+    let mut pending = BTreeMap::<RequestId, Instant>::new();
+    while cluster.now < end && cluster.leader().is_none_or(|it| it == leader) {
+        while pending.len() < 2 {
+            last_id += 1;
+            let (request, arrival) = (RequestId(last_id), cluster.now + 20 * LATENCY);
+            pending.insert(request, arrival);
+            cluster.deliver(leader, arrival, call(request, put("/key", 0)));
+        }
+        let (member, outputs) = cluster.step()?;
+        for output in outputs {
+            if let Output::Reply { request, result } = output {
+                pending.remove(&request);
+                ensure(result.is_ok(), "B16", &[member], || {
+                    format!("a write fails beside a slow checkpoint: {result:?}")
+                })?;
+            }
+        }
+        let is_late = pending.values().any(|&it| cluster.now.since(it) > WAIT_MAX);
+        ensure(!is_late, "B16", &[leader], || {
+            format!("a write waits over {WAIT_MAX:?} for a checkpoint that progresses")
+        })?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rng::{Purpose, Seed};
+
+    #[test]
+    fn a_slow_checkpoint_that_progresses_fails_no_write() {
+        for seed in 0..40 {
+            let draw = Seed::new(seed).draw(Purpose::Options, 0, 0);
+            assert_eq!(run(draw), Ok(()), "seed {seed}");
+        }
+    }
+}
