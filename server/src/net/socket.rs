@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::Weak;
 use std::task::{Context, Poll, ready};
 
+use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tracing::debug;
@@ -145,6 +146,14 @@ impl Stream {
         }
         self.ahead.extend_from_slice(&more[..length]);
         Ok(&self.ahead)
+    }
+
+    /// Whether the client of a TCP connection is known to have closed it.
+    pub(crate) fn is_closed(&self) -> bool {
+        let Socket::Tcp(stream) = &self.socket else {
+            return false;
+        };
+        matches!(stream.peek(&mut [0]).now_or_never(), Some(Ok(0) | Err(_)))
     }
 
     /// The input that waits in the kernel, or 0 if that is unknown.

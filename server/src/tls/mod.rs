@@ -36,6 +36,8 @@ use files::Files;
 use refusal::Refusal;
 use server_name::Hello;
 
+/// The client's time for a handshake. The wait for a signing permit does not count: in a storm of
+/// clients, each would otherwise time out just after its signature, and come back.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 thread_local! {
@@ -169,33 +171,52 @@ impl Tls {
     pub(crate) async fn accept(&self, stream: Stream) -> Option<Secured> {
         // This fails if the client has already disconnected.
         let [local_ip, client] = stream.ips().ok()?;
-        match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, local_ip)).await {
-            Ok(Ok(secured)) => return Some(secured),
-            Ok(Err(refusal)) => self.log_failure(client, &refusal),
-            Err(_) => self.log_failure(client, &Refusal::slow(HANDSHAKE_TIMEOUT)),
-        }
-        None
+        let secured = self.handshake(stream, local_ip).await;
+        secured
+            .inspect_err(|refusal| self.log_failure(client, refusal))
+            .ok()?
     }
 
-    async fn handshake(&self, mut stream: Stream, local_ip: IpAddr) -> Result<Secured, Refusal> {
-        let audience = self.files.source().audience;
-        let hello = match Hello::read(&mut stream).await {
+    /// `None` if the client has given up before its turn.
+    async fn handshake(
+        &self,
+        mut stream: Stream,
+        local_ip: IpAddr,
+    ) -> Result<Option<Secured>, Refusal> {
+        let (began, slow) = (Instant::now(), |_| Refusal::slow(HANDSHAKE_TIMEOUT));
+        let hello = timeout(HANDSHAKE_TIMEOUT, Hello::read(&mut stream)).await;
+        let hello = match hello.map_err(slow)? {
             Ok(hello) => hello,
             Err(error) => {
                 close_after_alert(stream).await;
-                return Err(Refusal::new(&error, audience, None));
+                return Err(Refusal::new(&error, self.files.source().audience, None));
             }
         };
-        let started = StartHandshake::from_parts(hello.accepted, stream);
-        // SNI never carries an IP address, so without it the client expects the local address.
-        let server_name = started.client_hello().server_name().map(str::to_owned);
-        let server_name = server_name.unwrap_or_else(|| local_ip.to_string());
+        let time_left = HANDSHAKE_TIMEOUT.saturating_sub(began.elapsed());
         let permit = SIGNING_PERMITS.with(Arc::clone).acquire_owned().await;
         yield_now().await;
         // Yielding with the permit put this task at the back of the run queue, so other clients'
         // work has had its turn. The signature is made before the task next yields, so the permit
         // can go now. A slow client therefore never holds one.
         drop(permit);
+        if stream.is_closed() {
+            return Ok(None);
+        }
+        let finished = timeout(time_left, self.finish(hello, stream, local_ip)).await;
+        finished.map_err(slow)?.map(Some)
+    }
+
+    async fn finish(
+        &self,
+        hello: Hello,
+        stream: Stream,
+        local_ip: IpAddr,
+    ) -> Result<Secured, Refusal> {
+        let audience = self.files.source().audience;
+        let started = StartHandshake::from_parts(hello.accepted, stream);
+        // SNI never carries an IP address, so without it the client expects the local address.
+        let server_name = started.client_hello().server_name().map(str::to_owned);
+        let server_name = server_name.unwrap_or_else(|| local_ip.to_string());
         let serving = self.files.current();
         let config = if hello.is_name_hidden {
             &serving.config_for_hidden_name
