@@ -258,6 +258,12 @@ impl Client {
         Ok(response)
     }
 
+    /// Like [`Client::send`], but leaves the body unread.
+    pub(crate) async fn begin(&self, request: Request) -> Result<http::Response<ResponseBody>> {
+        let (mut outgoing, deadline) = self.prepare(request)?;
+        self.retry(&mut outgoing, deadline).await
+    }
+
     /// Tries each client URL of one member. The request must be safe to repeat.
     pub(crate) async fn send_to_member(
         &self,

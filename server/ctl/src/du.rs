@@ -8,13 +8,16 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, value_parser};
+use http_body_util::BodyExt as _;
 use quorate::usage::{Breakdown, Entry, Space, SpaceQuery, Tally};
+use quorate_client::ResponseBody;
 use quorate_core::store::backup::Record;
+use tokio::time::timeout;
 
 use crate::atomic_file::in_file;
 use crate::client::{Client, Request};
 use crate::doubts;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::limit;
 use crate::options::Options;
 use crate::output::{self, counted, errln, outln, printable};
@@ -22,8 +25,11 @@ use crate::snapshot::input::Input;
 
 const KEYS_SHOWN: usize = 5;
 
-/// A member may have to index its history first, if an earlier release has written that.
+/// The time without progress. Members of 0.5.0 and earlier report none, and get it for everything.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
+
+/// A count starts over if its member fails, or if users change meanwhile.
+const ATTEMPTS: usize = 3;
 
 #[derive(Args)]
 pub(crate) struct Du {
@@ -64,14 +70,52 @@ impl Du {
 }
 
 async fn of_cluster(options: &Options, query: &SpaceQuery) -> Result<Space> {
+    let limit = options.total_timeout.max(TIMEOUT_MIN);
     let request = Request::get("/admin/du")
         .query("prefix", STANDARD.encode(&query.prefix))
         .query("depth", query.depth)
         .query("limit", query.limit)
         .query("history", true)
-        .timeout(options.total_timeout.max(TIMEOUT_MIN));
+        .query("progress", true)
+        .timeout(limit);
     let client = Client::connect(options).await?;
-    client.send(request).await?.admin_json()
+    let mut attempts = 1..ATTEMPTS;
+    loop {
+        let response = client.begin(request.clone()).await?;
+        if !response.status().is_success() {
+            return client.read(response).await?.admin_json();
+        }
+        match follow(response.into_body(), limit).await {
+            Err(error) if error.is_transient() && attempts.next().is_some() => {}
+            result => return result,
+        }
+    }
+}
+
+/// Shows the lines that report progress, and returns the result that follows them.
+async fn follow(mut body: ResponseBody, limit: Duration) -> Result<Space> {
+    let (progress, mut unread) = (output::count_progress("Counting", None), Vec::new());
+    loop {
+        let Some(end) = unread.iter().position(|&byte| byte == b'\n') else {
+            let stalled = |_| Error::unavailable(format!("the count has stalled for {limit:?}"));
+            let frame = timeout(limit, body.frame()).await.map_err(stalled)?;
+            let frame = frame.ok_or_else(|| Error::unavailable("the response is incomplete"))?;
+            unread.extend(
+                frame
+                    .map_err(Error::unavailable)?
+                    .into_data()
+                    .unwrap_or_default(),
+            );
+            continue;
+        };
+        let line: serde_json::Value = serde_json::from_slice(&unread[..end]).map_err(Error::new)?;
+        unread.drain(..=end);
+        match (line["visited"].as_u64(), line["error"].as_str()) {
+            (Some(keys), _) => progress.set_position(keys),
+            (None, Some(error)) => return Err(Error::unavailable(error)),
+            (None, None) => return serde_json::from_value(line).map_err(Error::new),
+        }
+    }
 }
 
 fn of_file(path: &Path, query: SpaceQuery) -> Result<Space> {

@@ -95,7 +95,6 @@ impl Failure {
         cause.map_or(self, Self::busy)
     }
 
-    #[cfg(test)]
     pub(crate) fn into_parts(self) -> (StatusCode, String) {
         (self.status, self.text)
     }

@@ -72,12 +72,10 @@ impl Streamer {
         }
         let measure = || (source.length(), source);
         let (length, source) = node.offload(owner.clone(), measure).await?;
-        let (sender, receiver) = mpsc::channel(1);
-        let mut reply = Reply::new(body(receiver));
+        let (sender, mut reply) = channel();
         if let Some(length) = length {
             reply.headers_mut().insert(CONTENT_LENGTH, length.into());
         }
-        reply.extensions_mut().insert(Streamed);
         let (streamer, node) = (Arc::clone(self), node.clone());
         let encode = move |mut source: Bulky<_>| {
             let (node, owner) = (node.clone(), owner.clone());
@@ -96,6 +94,14 @@ impl Streamer {
         });
         Some(reply)
     }
+}
+
+/// A response whose chunks come through a channel, followed by `None`.
+pub(crate) fn channel() -> (mpsc::Sender<Option<Bytes>>, Reply) {
+    let (sender, receiver) = mpsc::channel(1);
+    let mut reply = Reply::new(body(receiver));
+    reply.extensions_mut().insert(Streamed);
+    (sender, reply)
 }
 
 /// Feeds the connection with the chunks that `encode` takes from `source`, until they end, the

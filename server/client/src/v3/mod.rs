@@ -99,6 +99,12 @@ impl Client {
         }
     }
 
+    /// Sets the time limit for a call with its retries.
+    pub fn with_total_timeout(mut self, total_timeout: Duration) -> Self {
+        Arc::make_mut(&mut self.settings).total_timeout = total_timeout;
+        self.with_attempt_timeout(total_timeout)
+    }
+
     /// Fails at the first error. After a temporary one, the next call tries another member.
     pub fn without_retries(self) -> Self {
         Self {

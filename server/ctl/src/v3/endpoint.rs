@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::context::Context;
+use super::long_calls;
 use super::member::known_members;
 use super::print::{Format, Printer, Response, Text, go, to_json, unsupported};
 use crate::error::{Error, Result, exit};
@@ -100,7 +101,7 @@ impl Endpoint {
     pub(super) async fn run(self, context: &Context) -> Result<()> {
         let printer = context.printer;
         printer.require(&[Format::Fields, Format::Table])?;
-        let targets = targets(context, self.cluster).await?;
+        let mut targets = targets(context, self.cluster).await?;
         match self.query {
             Query::Health => health(printer, &targets).await,
             Query::Status => {
@@ -109,6 +110,9 @@ impl Endpoint {
                 outcome.map_err(|_| Error::silent(exit::FAILURE))
             }
             Query::Hashkv { rev } => {
+                let clients = targets.iter_mut().map(|(_, client)| client);
+                join_all(clients.map(|it| long_calls::allow_time_to_hash(it, &context.options)))
+                    .await;
                 let request = pb::HashKvRequest { revision: rev };
                 let (results, outcome) = query(&targets, request, "hash").await;
                 print(printer, &results, "HashKV", hash_row, hash_fields);

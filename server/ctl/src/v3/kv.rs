@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::context::Context;
 use super::input::{Keys, integer};
+use super::long_calls;
 use super::print::{Format, Printer, Text, unsupported};
 use crate::doubts;
 use crate::error::{Error, Result};
@@ -171,7 +172,8 @@ impl Command {
                 }
             }
             Self::Del(del) => {
-                let response = context.call(del.request()?).await?;
+                let request = del.request()?;
+                let response = long_calls::delete(&context.connect().await?, request).await?;
                 if response.deleted == 0 {
                     doubts::warn_of_pattern(del.keys.key.as_encoded_bytes());
                 }

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::context::Context;
 use super::input::integer;
+use super::long_calls;
 use super::print::{Format, Printer, Response, Text, header_members};
 use crate::error::{Error, Result, exit};
 use crate::output::{self, errln, outln};
@@ -52,7 +53,7 @@ impl Command {
             Self::Revoke { id } => {
                 let id = parse_id(&id)?;
                 let client = context.connect().await?;
-                let response = client.call(pb::LeaseRevokeRequest { id }).await;
+                let response = long_calls::delete(&client, pb::LeaseRevokeRequest { id }).await;
                 let response = response.map_err(|status| failed("revoke", status))?;
                 let line = format!("lease {id:016x} revoked");
                 context.printer.confirmation(&response, line);

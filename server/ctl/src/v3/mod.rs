@@ -10,6 +10,7 @@ mod input;
 mod kv;
 mod lease;
 mod lock;
+mod long_calls;
 mod member;
 mod mirror;
 mod print;

@@ -10,6 +10,7 @@ use quorate_proto::response_op::Response;
 use super::context::Context;
 use super::input::{parse_line, read_line};
 use super::kv::{self, print_delete, print_put, print_range};
+use super::long_calls;
 use super::print::{Format, Printer, go};
 use crate::error::{Error, Result, exit};
 use crate::output::{outln, printable_bytes};
@@ -46,7 +47,10 @@ impl Txn {
             success: self.section("success requests (get, put, del):", request)?,
             failure: self.section("failure requests (get, put, del):", request)?,
         };
-        print(context.printer, &client.call(request).await?);
+        print(
+            context.printer,
+            &long_calls::delete(&client, request).await?,
+        );
         Ok(())
     }
 

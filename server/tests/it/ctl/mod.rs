@@ -19,6 +19,7 @@ mod setup_update;
 mod undo;
 mod undo_model;
 mod usage;
+mod long_calls;
 mod v3_outages;
 mod v3_subtrees;
 
