@@ -1,7 +1,12 @@
 #!/usr/bin/env python3
-"""Fills a cluster, overwrites random keys, restarts a member and replaces one under load.
+"""Takes a large store through its ordinary work, beside a client that puts at every member.
+
+The phases are a load, random overwrites, a full list, a snapshot, `du`, a restart, 100,000 resumed
+watches, a delete of everything, a reload, and the replacement of a member under load.
 
 Exits non-zero after a failed put, an election, a put that takes a second, or a second snapshot.
+Writes may pause only for the delete, and for the restart of a lone member. The deleted memory must
+be free within 30 s, and the watches may take 10 s of the driver's CPU time.
 This runs the suite `capacity` of the benchmark `greedy`, which cargo builds first.
 The data directories are created in $TMPDIR. Linux only.
 """
@@ -28,9 +33,10 @@ def main() -> int:
     parser.add_argument("--rejoin-rate", type=float, help="puts per second [half of full speed]")
     parser.add_argument("flags", nargs="*", help="flags for the members, after --")
     options = parser.parse_args()
+    options.flags[:0] = ["--quota-backend-bytes=100000000000"]
     if options.etcd:
-        # By default, etcd keeps every revision and stops at 2 GiB.
-        options.flags[:0] = ["--quota-backend-bytes=100000000000", "--auto-compaction-retention=1m"]
+        # By default, etcd keeps every revision. The list needs its own until it ends.
+        options.flags[:0] = ["--auto-compaction-retention=5m"]
     command = [
         *("cargo", "bench", "--bench=greedy", "--", "--suite=capacity"),
         f"--program={Path(shutil.which(options.server) or options.server).absolute()}",

@@ -142,7 +142,8 @@ fn random_keys(rng: &mut Rng, keys: usize, count: usize) -> impl Iterator<Item =
         .map(move |_| usize::try_from(rng.below(keys as u64)).expect("a key number fits usize"))
 }
 
-/// The bytes that this process has written to disk, from proc(5), or zero if unavailable.
+/// The `write_bytes` of proc(5), or zero if unavailable. It counts dirtied page cache, and so
+/// overstates small syncs.
 fn disk_writes() -> u64 {
     io_counter(std::process::id(), "write_bytes: ").unwrap_or(0)
 }

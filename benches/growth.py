@@ -5,7 +5,9 @@ It runs each operation, from a get to a purge, on one store, and then on three w
 keys, the history, or the size of one revision. It fails if the bytes read or sent, the memory or
 the CPU time grow faster than the job, or if a restart reads more than its log, 1.3 times the live
 data and 48 MiB. Overwrites on a disk that is too small for history may read as much as they write.
-`--percent 10` makes a short run. It needs Linux with user namespaces.
+Four cases check that lookups of old values and resumed watches share their work, and that deleted
+values leave the memory. `--percent 10` makes a short run.
+It needs Linux with user namespaces.
 """
 
 import argparse
@@ -42,6 +44,8 @@ PAGE_KEYS = 200
 QUIET = [f"hot/{number}q" for number in range(100, 600, 10)]
 QUIET_KEYS = 10
 SMALL_DISK_MIB, OVERWRITES_MIB = 384, 100
+# The store of the four cases has more values than the cache of their locations covers.
+LARGE_KEYS, OVERWRITES, MANY_WATCHES = 200_000, 50_000, 20_000
 
 
 class Cost(NamedTuple):
@@ -341,6 +345,88 @@ def measure_small_disk(options: argparse.Namespace) -> bool:
     return not verdict
 
 
+def thread_total(store: Store, names: tuple[str, ...], read: Callable[[Path], float]) -> float:
+    tasks = Path(f"/proc/{store.member.child.pid}/task").iterdir()
+    return sum(read(it) for it in tasks if (it / "comm").read_text().strip() in names)
+
+
+def reads_per_overwrite(store: Store) -> float:
+    """The checkpoints' system calls that read."""
+
+    def reads(task: Path) -> float:
+        return int((task / "io").read_text().partition("syscr:")[2].split()[0])
+
+    store.settle()
+    before = thread_total(store, ("quorate-checkpo",), reads)
+    store.put("large", LARGE_KEYS, OVERWRITES, "--random")
+    store.settle()
+    return (thread_total(store, ("quorate-checkpo",), reads) - before) / OVERWRITES
+
+
+def resumed_to_new_watches(store: Store) -> float:
+    """The driver's CPU time for quiet watches from the first revision, over that for new ones."""
+
+    def cost(revision: int) -> float:
+        driver = ("quorate", "quorate-peers")
+        filters = (prefix(f"large/{it}") for it in range(MANY_WATCHES))
+        requests = [{"create_request": it | {"start_revision": revision}} for it in filters]
+        body = "\n".join(map(json.dumps, [*requests, {"progress_request": {}}]))
+        store.settle()
+        before, url = thread_total(store, driver, ticks), f"{store.member.url}/v3/watch"
+        with open_stream("POST", url, body, timeout=TIMEOUT) as stream:
+            progress = next(it for it in stream if b'"created"' not in it)
+            assert json.loads(progress)["result"]["watch_id"] == "-1", progress
+            return thread_total(store, driver, ticks) - before
+
+    return cost(1) / cost(0)
+
+
+def least_memory(store: Store) -> float:
+    """The least heap of the next 20 s, as a share of the deleted values."""
+    samples = []
+    for _ in range(20):
+        time.sleep(1)
+        samples.append(field(store.member.child.pid, "status", "RssAnon") * 1024)
+    return float(min(samples) / (LARGE_KEYS * store.options.value_size))
+
+
+def memory_after_delete(store: Store) -> float:
+    store.old = store.revision()
+    store.member.call("kv/deleterange", **prefix("large"))
+    return least_memory(store)
+
+
+def memory_after_watch(store: Store) -> float:
+    """A watch without `prev_kv` resumes across that delete, and must not read its values."""
+    store.restart()
+    body, before = prefix("large") | {"start_revision": store.old + 1}, store.settle()
+    url = f"{store.member.url}/v3/watch"
+    with open_stream("POST", url, {"create_request": body}, timeout=TIMEOUT) as stream:
+        assert any(b'"DELETE"' in line for line in stream), "the watch has ended"
+    read = (store.totals().read - before.read) * MIB / (LARGE_KEYS * store.options.value_size)
+    return float(max(read, least_memory(store)))
+
+
+def measure_large_store(options: argparse.Namespace) -> bool:
+    """Runs the four cases, each with the most that it may return."""
+    cases = {
+        reads_per_overwrite: 0.6,
+        resumed_to_new_watches: 10,
+        memory_after_delete: 0.5,
+        memory_after_watch: 0.5,
+    }
+    store, passed = Store(argparse.Namespace(**vars(options) | {"value_size": 4096})), True
+    with store.member:
+        store.put("large", LARGE_KEYS, LARGE_KEYS)
+        print()
+        for case, most in cases.items():
+            result = case(store)
+            verdict = "TOO MUCH" if result > most else ""
+            print(f"{case.__name__:24}{result:8.2f} of {most} ", verdict, flush=True)
+            passed &= not verdict
+    return passed
+
+
 def main() -> int:
     enter_namespaces()
     parser = argparse.ArgumentParser(description=__doc__)
@@ -348,13 +434,15 @@ def main() -> int:
     parser.add_argument("--quoratectl", default="target/release/quoratectl")
     parser.add_argument("--value-size", type=int, default=1024)
     parser.add_argument("--percent", type=int, default=100, help="scales all sizes")
-    parser.add_argument("--only", choices=[*SIZES, "disk"], help="the only size to change")
+    parser.add_argument("--only", choices=[*SIZES, "disk", "large"], help="the only part to run")
     options = parser.parse_args()
     base: dict[str, Cost] = {}
     sizes = [size for size in SIZES if options.only in (None, size)]
     results = [measure_all(options, larger, base) for larger in ["", *sizes] if sizes]
     if options.only in (None, "disk"):
         results.append(measure_small_disk(options))
+    if options.only in (None, "large"):
+        results.append(measure_large_store(options))
     return int(not all(results))
 
 

@@ -1,5 +1,5 @@
-//! Fills a cluster, overwrites random keys, restarts a member, and replaces one under load. The
-//! server may be etcd.
+//! Fills a cluster, overwrites random keys, reads it whole, restarts a member, deletes and reloads
+//! everything, and replaces a member under load. The server may be etcd.
 
 use std::fs::{self, File};
 use std::hash::RandomState;
@@ -15,11 +15,15 @@ use quorate_harness::{Wait, blocking, memory};
 use tokio::time::sleep;
 
 use super::Result;
+use super::capacity_phases::{self as phases, Outcome};
 use super::rig::{Measured, Rig};
 
 /// How long loading, a restart or a rejoin may take.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The puts beside a phase continue for this long after it.
+const AFTERMATH: Duration = Duration::from_secs(1);
 
 /// A member has rejoined once it lacks less than this many seconds of the load.
 const LAG_SECONDS: f64 = 0.5;
@@ -30,20 +34,94 @@ pub(crate) async fn run(rig: &mut Rig, keys: usize) -> Result<Measured> {
     let mut plan = load::puts(rig.arguments.clients, keys, value_bytes);
     (plan.duration, plan.reconnects) = (TIMEOUT, true);
 
-    let mut fill = plan.clone();
-    fill.requests = fill.keys;
-    let filled = rig.measure_load("load", Api::V3, fill).await?;
-    rig.record(&describe(rig, filled)?);
-
     plan.random = Some(RandomState::new());
-    let mut overwritten = overwrite(rig, plan.clone(), duration).await?;
-    overwritten.outcome += &restart(rig.follower(), keys, value_bytes)?;
-    if rig.cluster.members.len() == 1 {
-        return Ok(overwritten);
-    }
+    let is_quorate = rig.leader().metric("quorate_term").is_ok();
+
+    phase(rig, "load", async |rig| phases::load(rig, keys).await).await?;
+    let overwritten = overwrite(rig, plan.clone(), duration / 2).await?;
     rig.record(&overwritten);
+    let in_txns = async |rig: &Rig| phases::overwrite(rig, keys, duration / 2).await;
+    phase(rig, "overwrite in transactions", in_txns).await?;
+    phase(rig, "list", async |rig| phases::list(rig, keys).await).await?;
+    phase(rig, "snapshot", phases::snapshot).await?;
+    if is_quorate {
+        phase(rig, "du", async |rig| phases::du(rig)).await?;
+    }
+    let restarted = measure_restart(rig, keys).await?;
+    rig.record(&restarted);
+    if is_quorate {
+        phase(rig, "resume", async |rig| {
+            phases::resume_quiet_watches(rig, keys).await
+        })
+        .await?;
+    }
+    let reloaded = delete_and_reload(rig, keys, is_quorate).await?;
+    if rig.cluster.members.len() == 1 {
+        return Ok(reloaded);
+    }
+    rig.record(&reloaded);
     let rate = rig.arguments.rate.unwrap_or(overwritten.puts.rate() / 2.0);
     replace(rig, plan, rate, duration / 10).await
+}
+
+async fn phase(rig: &mut Rig, name: &str, run: impl AsyncFnOnce(&Rig) -> Outcome) -> Result<()> {
+    let measured = measure_phase(rig, name, run).await?;
+    rig.record(&measured);
+    Ok(())
+}
+
+/// Runs a phase beside a client that puts at every member.
+async fn measure_phase(
+    rig: &mut Rig,
+    name: &str,
+    run: impl AsyncFnOnce(&Rig) -> Outcome,
+) -> Result<Measured> {
+    let (bystander, began, mut miss) = (rig.light_bystander(Api::V3), Instant::now(), None);
+    let case = async {
+        let text = run(rig)
+            .await?
+            .unwrap_or_else(|text| miss.insert(text).clone());
+        let text = format!("{name} in {:.1?}, {text}; beside it", began.elapsed());
+        sleep(AFTERMATH).await;
+        Ok((text, ()))
+    };
+    let measured = describe(rig, rig.measure_beside(bystander, case).await?);
+    rig.misses.extend(miss);
+    measured
+}
+
+/// The leader must serve puts during a follower's restart, and a lone member right after its own.
+async fn measure_restart(rig: &mut Rig, keys: usize) -> Result<Measured> {
+    let (value_bytes, mut plan) = (rig.arguments.value_size, load::puts(1, 1, 1));
+    plan.rate = Some(100.0);
+    let during =
+        (rig.cluster.members.len() > 1).then(|| rig.heavy_bystander(Api::V3, plan.clone()));
+    let text = restart(rig.follower(), keys, value_bytes)?;
+    let bystander = during.unwrap_or_else(|| rig.heavy_bystander(Api::V3, plan));
+    let case = async {
+        sleep(AFTERMATH).await;
+        Ok((text, ()))
+    };
+    describe(rig, rig.measure_beside(bystander, case).await?)
+}
+
+/// The reload begins at once, while the members still save the delete.
+async fn delete_and_reload(rig: &mut Rig, keys: usize, frees_memory: bool) -> Result<Measured> {
+    let began = Instant::now();
+    phases::delete(rig).await?;
+    let name = format!("delete, with a pause of {:.1?}; reload", began.elapsed());
+    let reload = async |rig: &Rig| {
+        if !frees_memory {
+            return phases::load(rig, keys).await;
+        }
+        let (loaded, freed) =
+            tokio::try_join!(phases::load(rig, keys), phases::await_freeing(rig))?;
+        Ok(match (loaded, freed) {
+            (Ok(loaded), Ok(freed)) => Ok(format!("{loaded}, {freed}")),
+            (Ok(loaded) | Err(loaded), Ok(freed) | Err(freed)) => Err(format!("{loaded}, {freed}")),
+        })
+    };
+    measure_phase(rig, &name, reload).await
 }
 
 /// Runs `plan` for `duration`, and adds each member's write amplification to the outcome.
@@ -65,14 +143,16 @@ async fn overwrite(rig: &Rig, mut plan: Plan, duration: Duration) -> Result<Meas
 fn restart(member: &mut Server, keys: usize, value_bytes: usize) -> Result<String> {
     member.kill()?;
     let least = read_and_copy(&member.member.data_dir, keys, value_bytes)?;
+    let began = Instant::now();
     member.revive()?;
     let read = || Ok(member.call("kv/range", r#"{"key":"YQ=="}"#).is_ok());
     member.until(Wait::up_to(TIMEOUT), "a read", read)?;
+    let took = began.elapsed();
     let cpu = member.processor_time()?.div_duration_f64(least);
     let read = io_counter(member.process(), "rchar: ")? as f64 / (keys * value_bytes) as f64;
     Ok(format!(
-        "; restart after kill -9: {cpu:.2} times the CPU time of reading and copying the values, \
-         read {read:.2} times the values"
+        "restart after kill -9 in {took:.1?}, {cpu:.2} times the CPU time of reading and copying \
+         the values, read {read:.2} times the values"
     ))
 }
 

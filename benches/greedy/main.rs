@@ -11,6 +11,7 @@
 mod anonymous;
 mod bounded;
 mod capacity;
+mod capacity_phases;
 mod catchup;
 mod certificates;
 mod clients;
