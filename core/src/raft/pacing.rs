@@ -12,8 +12,8 @@ use crate::raft::{Payload, Raft};
 use crate::store::Command;
 use crate::time::{Duration, Instant};
 
-/// A slot may be this much later for a checkpoint than for a peer, because writes stop altogether
-/// if they outrun a checkpoint.
+/// A slot may be up to this much later for a checkpoint than for a peer, because writes stop
+/// altogether if they outrun a checkpoint.
 const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(2);
 
 /// A leader hands over once its checkpoints have delayed writes for this many election timeouts.
@@ -36,6 +36,16 @@ pub(super) struct WriteSlots {
 }
 
 impl Raft {
+    /// Returns whether a leader's delayed writes need no longer wait for their slots.
+    pub(crate) fn set_checkpoint_rate(&mut self, now: Instant, rate: Option<u64>) -> bool {
+        let before = core::mem::replace(&mut self.checkpoint_rate, rate);
+        let has_ended = before.is_some() && rate.is_none() && self.catch_up_rate(now).is_none();
+        if has_ended {
+            self.write_slots.next = now;
+        }
+        has_ended && self.is_leader()
+    }
+
     /// Returns when a write of this member's own client is to be proposed, unless that is now.
     pub(crate) fn delay_write(&mut self, now: Instant, command: &Command) -> Option<Instant> {
         let spacing = self.write_spacing(now, command)?;
@@ -79,7 +89,7 @@ impl Raft {
     fn take_write_slot(&mut self, now: Instant, spacing: Duration) -> Instant {
         let mut latest = now + 2 * self.config.election_timeout;
         if self.checkpoint_rate.is_some() && self.catch_up_rate(now).is_none() {
-            latest = latest + CHECKPOINT_EXTRA_WAIT;
+            latest = latest + CHECKPOINT_EXTRA_WAIT.min(2 * self.config.election_timeout);
             if self.write_slots.next > now + self.config.heartbeat_interval {
                 self.write_slots.delays = Some((self.delay_period(now).unwrap_or(now), now));
             }

@@ -183,7 +183,10 @@ impl Replica {
     /// for disk space.
     pub(super) fn update_throttle(&mut self, now: Instant) {
         let limit = self.memory.checkpoint_backlog_max;
-        self.raft.checkpoint_rate = self.schedule.write_rate(now, limit, self.raft.is_leader());
+        let rate = self.schedule.write_rate(now, limit, self.raft.is_leader());
+        if self.raft.set_checkpoint_rate(now, rate) {
+            self.forwards.retry_throttled();
+        }
         let excess =
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
         let unsaved = excess(self.schedule.backlog(), self.memory.checkpoint_backlog_max);
