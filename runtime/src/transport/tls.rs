@@ -151,6 +151,14 @@ impl Source for Certificates {
         read.as_ref()
             .map_or_else(self_signed_configs, TlsFileContents::configs)
     }
+
+    fn remake(&self, read: &Self::Read, current: &TlsConfigs) -> Result<TlsConfigs, String> {
+        let made = self.make(read)?;
+        if let (Some((_, new)), Some((_, old))) = (&made.verifying, &current.verifying) {
+            new.keeps_revocations_of(old)?;
+        }
+        Ok(made)
+    }
 }
 
 impl TlsFileContents {

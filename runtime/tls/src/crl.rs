@@ -20,6 +20,9 @@ use super::error::reject;
 use super::pem::PemFile;
 use super::x509::{Signed, display, is_self_issued};
 
+/// How the normalized names of the CAs from `quoratectl init` begin.
+const INIT_AUTHORITIES: [&[u8]; 2] = [b"quorateclient-ca", b"quoratepeer-ca"];
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Crls(Vec<Crl>);
 
@@ -66,6 +69,23 @@ impl Crls {
         self.0.is_empty()
     }
 
+    pub(super) fn has_serial(&self, serial: &BigUint) -> bool {
+        self.0.iter().any(|list| list.serials.contains(serial))
+    }
+
+    /// Whether an entry of `earlier` is missing that a still `trusted` CA of `quoratectl init` had
+    /// signed. Those lists only grow, whereas other CAs drop expired entries.
+    pub(super) fn is_older_than(&self, earlier: &Self, trusted: &[&[u8]]) -> bool {
+        let is_ours = |name: &[u8]| INIT_AUTHORITIES.iter().any(|it| name.starts_with(it));
+        earlier.0.iter().any(|list| {
+            list.signer
+                .as_deref()
+                .is_some_and(|it| trusted.contains(&it))
+                && list.issuer.iter().any(|(_, name)| is_ours(name))
+                && !list.serials.iter().all(|it| self.has_serial(it))
+        })
+    }
+
     pub(super) fn check(
         &self,
         cert: &X509Certificate<'_>,
@@ -99,7 +119,7 @@ impl Crls {
         Ok(())
     }
 
-    /// Whether a pinned or already verified certificate is revoked. Its issuer may be unknown. A
+    /// Whether a pinned certificate is revoked. Its issuer may be unknown. A
     /// self-signed certificate has no CA that could publish a list for it, so it is revoked if any
     /// list has its serial number.
     pub(super) fn is_trusted_cert_revoked(&self, cert: &X509Certificate<'_>) -> bool {

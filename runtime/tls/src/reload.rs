@@ -29,6 +29,15 @@ pub trait Source {
     ///
     /// A message that names the file and the problem.
     fn make(&self, read: &Self::Read) -> Result<Self::Made, String>;
+
+    /// Like [`make`](Self::make), for a configuration that is to replace the current one.
+    ///
+    /// # Errors
+    ///
+    /// As for `make`.
+    fn remake(&self, read: &Self::Read, _current: &Self::Made) -> Result<Self::Made, String> {
+        self.make(read)
+    }
 }
 
 /// The latest valid configuration built from a set of files. Open connections keep their own.
@@ -74,7 +83,7 @@ impl<S: Source> Reloader<S> {
             return None;
         }
         let made = read.as_ref().map_err(Clone::clone);
-        let made = made.and_then(|read| self.source.make(read));
+        let made = made.and_then(|read| self.source.remake(read, &self.current()));
         *last = read;
         let name = self.source.name();
         match made {

@@ -125,15 +125,29 @@ impl Verifier {
         let Some((cert, intermediates)) = chain.split_first() else {
             return false;
         };
-        let is_listed = |der: &CertificateDer<'_>| {
-            parse(der).is_ok_and(|it| self.crls.is_trusted_cert_revoked(&it))
-        };
+        // Any list counts, because the successor of a removed CA revokes for it.
+        let is_listed =
+            |der: &CertificateDer<'_>| parse(der).is_ok_and(|it| self.crls.has_serial(&it.serial));
         // A listed intermediate may be one that the path does not need.
         let is_valid = |role| (self.verify(cert, intermediates, role, UnixTime::now())).is_ok();
         !self.crls.is_empty()
             && chain.iter().any(is_listed)
             && !is_valid(Role::Client)
             && !is_valid(Role::Server)
+    }
+
+    /// Checks that a reload would not make a revoked certificate work again by mistake.
+    ///
+    /// # Errors
+    /// The revocation list is gone, or older than that of `earlier`.
+    #[doc(hidden)]
+    pub fn keeps_revocations_of(&self, earlier: &Self) -> Result<(), String> {
+        let keys: Vec<_> = self.anchors.iter().map(|ca| &*ca.public_key).collect();
+        let is_gone = self.crls.is_empty() && !earlier.crls.is_empty();
+        if is_gone || self.crls.is_older_than(&earlier.crls, &keys) {
+            return Err("the revocation list is missing or outdated; copy the current one".into());
+        }
+        Ok(())
     }
 
     fn verify(

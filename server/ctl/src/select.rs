@@ -238,7 +238,11 @@ fn is_v3_mistake(v2: &Cli, v3: &clap::Error, selection: Selection) -> bool {
     let is_refused = match selection {
         Selection::V3ByFlag => command.needs_v2(),
         Selection::None | Selection::V2 | Selection::V3ByVariable => {
-            program_name() == "etcdctl" && command.is_from_etcdctl() && command.needs_v2()
+            // v3 has no `--http3`, which must not choose the API any more than an output flag.
+            let is_strict = selection.has_strict_output() && v2.options.http3;
+            (program_name() == "etcdctl" || is_strict)
+                && command.is_from_etcdctl()
+                && command.needs_v2()
         }
     };
     // v2's parser leaves it to the commands to report missing arguments.

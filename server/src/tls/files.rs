@@ -165,9 +165,22 @@ impl Source for Files {
     }
 
     fn make(&self, read: &Read) -> Result<Serving, String> {
+        self.serving(read, None)
+    }
+
+    fn remake(&self, read: &Read, current: &Serving) -> Result<Serving, String> {
+        self.serving(read, current.verifier.as_deref())
+    }
+}
+
+impl Files {
+    fn serving(&self, read: &Read, earlier: Option<&RecordingVerifier>) -> Result<Serving, String> {
         let certs = read.cert.certificates()?;
         let cert = certs[0].clone();
         let verifier = self.verifier(read)?.map(Arc::new);
+        if let Some((new, earlier)) = verifier.as_ref().zip(earlier) {
+            new.inner.keeps_revocations_of(&earlier.inner)?;
+        }
         let dynamic = verifier.clone().map(|it| it as Arc<dyn ClientCertVerifier>);
         let suites = &self.tls.cipher_suites;
         let config = self.config(read, suites.clone(), dynamic.clone())?;

@@ -192,6 +192,14 @@ pub(super) fn update(
     standby: Option<Vec<String>>,
 ) -> Result<Report> {
     let (members, mut settings) = (Folder::members(directory)?, Settings::read(directory)?);
+    let clash = |(position, it): (_, &Member)| it.check_beside(&members[..position], None).err();
+    doubts::warn(
+        members
+            .iter()
+            .enumerate()
+            .filter_map(clash)
+            .map(|it| it.to_string()),
+    );
     let mut text = "All folders are up to date.".to_owned();
     if let Some(mut names) = standby {
         names.retain(|it| !it.is_empty());
@@ -265,6 +273,18 @@ fn revoke(directory: &mut Directory, names: &[String]) -> Result<Report> {
     let mut named = Vec::new();
     for name in names {
         named.extend(certificates_of(directory, name)?);
+    }
+    let own = issued::own_authorities(directory)?;
+    for folder in folders.iter().filter(|it| names.contains(&it.name)) {
+        for file in folder.roles.iter().map(|it| folder.file(it.name, "crt")) {
+            if directory
+                .certificate(&file)
+                .is_ok_and(|it| !own.contains(&it.issuer))
+            {
+                let problem = "it is from another CA; revoke it there, and delete it here";
+                return Err(directory.error(&file, problem));
+            }
+        }
     }
     let count = counted(issued::revoke(directory, named)?, "certificate");
     let text = format!(

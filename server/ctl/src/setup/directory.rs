@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use super::authority::{self, CLIENT_CA, Certificate, PEER_CA};
@@ -41,9 +41,7 @@ impl Directory {
             .mode(PRIVATE)
             .create(path.join(AUTHORITIES));
         created.map_err(in_file(path))?;
-        let directory = Self::open(path)?;
-        directory.add_generation(1)?;
-        Ok(directory)
+        Self::open(path)
     }
 
     pub(super) fn open(path: &Path) -> Result<Self> {
@@ -152,7 +150,7 @@ impl Directory {
     }
 
     /// The folder appears with all of its files.
-    fn add_generation(&self, number: u32) -> Result<()> {
+    pub(super) fn add_generation(&self, number: u32) -> Result<()> {
         let parent = self.path.join(AUTHORITIES);
         let temporary = tempfile::Builder::new()
             .permissions(Permissions::from_mode(PRIVATE))
@@ -182,12 +180,19 @@ fn create_folders(path: &Path) -> Result<()> {
     synced.map_err(in_file(path))
 }
 
-/// A new file is private. A replaced one keeps the permissions that the operator has given it.
+/// A new file is private to the owner of its folder. A replaced one keeps its owner and mode.
 fn write_file(path: &Path, text: &str) -> Result<()> {
     path.parent().map(create_folders).transpose()?;
     let file = AtomicFile::create(path)?;
     let mut new = file.temporary.as_file();
     new.write_all(text.as_bytes()).map_err(in_file(path))?;
+    if let Ok(model) = path
+        .metadata()
+        .or_else(|_| path.with_file_name(".").metadata())
+    {
+        // Only root may give a file away. For other users, it stays their own.
+        let _ = fchown(new, Some(model.uid()), Some(model.gid()));
+    }
     if let Ok(old) = path.metadata() {
         new.set_permissions(old.permissions())
             .map_err(in_file(path))?;

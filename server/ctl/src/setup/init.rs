@@ -6,7 +6,7 @@ use std::{fs, io};
 use clap::Args;
 
 use super::cert;
-use super::directory::Directory;
+use super::directory::{AUTHORITIES, Directory};
 use super::folders::{CONFIGURATION, Folder};
 use super::member::{self, Member, ROOT};
 use super::report::{Report, START, placement, quoted};
@@ -49,13 +49,15 @@ impl Init {
         match fs::read_dir(path).map(|mut it| it.next()) {
             Ok(Some(_)) => self.repeat(options),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(in_file(path)(error)),
-            Ok(None) | Err(_) => self.create(options),
+            Ok(None) | Err(_) => self.fill(Directory::create(path)?, options),
         }
     }
 
-    fn create(&self, options: &Options) -> Result<()> {
-        let (mut directory, mut settings) =
-            (Directory::create(&self.directory)?, Settings::default());
+    fn fill(&self, mut directory: Directory, options: &Options) -> Result<()> {
+        if directory.names_in(AUTHORITIES)?.is_empty() {
+            directory.add_generation(1)?;
+        }
+        let mut settings = Settings::default();
         settings.apply(&self.flags);
         settings.listen_all = self.listen_all;
         settings.write(&mut directory)?;
@@ -85,13 +87,39 @@ impl Init {
         let problem = "not empty, and nothing is overwritten; see `quoratectl cert --help`";
         let refusal = || in_file(&self.directory)(problem);
         let mut directory = Directory::open(&self.directory).map_err(|_| refusal())?;
-        let members = Folder::members(&directory)?;
-        if members.len() != self.members.len()
-            || !members.iter().all(|it| self.members.contains(it))
-            || self.listen_all && !Settings::read(&directory)?.listen_all
-        {
-            return Err(refusal());
+        if self.was_interrupted(&directory)? {
+            return self.fill(directory, options);
+        }
+        let differs = |how: &str| in_file(&self.directory)(format!("{problem}. {how}"));
+        let (found, given) = (Folder::members(&directory)?, &self.members);
+        let mut all = found.iter().chain(given);
+        if let Some(member) = all.find(|it| !found.contains(it) || !given.contains(it)) {
+            return Err(differs(&format!("The member {} differs", member.name)));
+        }
+        if self.listen_all && !Settings::read(&directory)?.listen_all {
+            return Err(differs("It was created without --listen-all"));
         }
         cert::update(&mut directory, &self.flags, None)?.print(&directory, options)
+    }
+
+    /// Whether the directory has only what this command writes before the first certificate.
+    fn was_interrupted(&self, directory: &Directory) -> Result<bool> {
+        for folder in directory.names_in("")? {
+            let first_files: &[_] = match folder.as_str() {
+                AUTHORITIES => &["1", "settings.yaml"],
+                ROOT => &["client.key", "env"],
+                _ if self.members.iter().any(|it| it.name == folder) => &[CONFIGURATION],
+                _ => return Ok(false),
+            };
+            if !directory
+                .names_in(&folder)?
+                .iter()
+                .all(|it| first_files.contains(&it.as_str()))
+            {
+                return Ok(false);
+            }
+        }
+        // With all configurations in place, an update finishes it, and keeps any edits.
+        Ok(Folder::members(directory)?.len() < self.members.len())
     }
 }

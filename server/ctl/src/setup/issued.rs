@@ -78,18 +78,27 @@ pub(super) fn revoked(directory: &Directory) -> Result<Vec<Certificate>> {
 
 /// The file with a list for each trusted generation of a CA. A list is signed again only if it
 /// lacks a certificate, so that the file stays the same. It never loses one.
+///
+/// A list also has the certificates of retired generations, whose connections may still be open.
 pub(super) fn revocation_lists(
     directory: &mut Directory,
     name: &str,
     revoked: &[Certificate],
 ) -> Result<String> {
-    let mut lists = String::new();
-    for generation in directory.generations()? {
-        let issuer = directory.certificate(&format!("{generation}/{name}.crt"))?;
+    let (mut lists, generations) = (String::new(), directory.generations()?);
+    let issuers = generations
+        .iter()
+        .map(|it| directory.certificate(&format!("{it}/{name}.crt")));
+    let issuers = issuers.collect::<Result<Vec<_>>>()?;
+    let is_retired =
+        |issuer: &str| issuer.contains(name) && issuers.iter().all(|it| it.name != issuer);
+    for (generation, issuer) in generations.into_iter().zip(&issuers) {
         let file = format!("{generation}/{name}.crl");
         let listed = directory.read(&file)?.and_then(|it| listed_serials(&it));
         let mut serials = listed.clone().unwrap_or_default();
-        let own = revoked.iter().filter(|it| it.issuer == issuer.name);
+        let own = revoked
+            .iter()
+            .filter(|it| it.issuer == issuer.name || is_retired(&it.issuer));
         serials.extend(own.map(|it| it.serial.clone()));
         if listed.as_ref() != Some(&serials) {
             let authority = Authority::read(&directory.path.join(&generation), name)?;

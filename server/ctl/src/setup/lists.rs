@@ -31,6 +31,8 @@ pub(super) struct Lists {
     earlier_hosts: Vec<BTreeSet<String>>,
     /// Whether one of those lists has a member that is gone, or an old URL.
     pub(super) has_stale_entry: bool,
+    /// The names in those lists that no folder has.
+    pub(super) absent: BTreeSet<String>,
 }
 
 impl Lists {
@@ -47,7 +49,10 @@ impl Lists {
         }
         let known = BTreeSet::from_iter(members.clone().flat_map(Configuration::entries));
         let mut listed = members.clone().flat_map(|it| it.yaml.list(LIST));
+        let names = listed.clone().filter_map(|it| Some(it.split_once('=')?.0));
+        let absent = names.filter(|name| members.clone().all(|it| it.member.name != *name));
         Ok(Self {
+            absent: absent.map(str::to_owned).collect(),
             entries: voters.flat_map(Configuration::entries).collect(),
             endpoints: double_quoted(&endpoints.join(",")),
             earlier_hosts: members

@@ -47,6 +47,9 @@ impl<'a> Update<'a> {
         purpose: Purpose<'a>,
     ) -> Result<BTreeSet<String>> {
         let (mut folders, problems) = Folder::read_all(directory)?;
+        directory.generations()?;
+        // An interrupted revocation may have missed other certificates of its keys.
+        issued::revoke(directory, issued::revoked(directory)?)?;
         let mut update = Self {
             active_authorities: record_current(directory, &folders)?,
             settings: Settings::read(directory)?,
@@ -74,6 +77,7 @@ impl<'a> Update<'a> {
     }
 
     fn lists(&mut self, folders: &mut [Folder]) -> Result<()> {
+        self.check_absent_members(folders)?;
         // A member whose file is unusable must not drop out of the lists.
         let (is_complete, standby) = (self.problems.is_empty(), &mut self.settings.standby);
         if is_complete {
@@ -96,6 +100,39 @@ impl<'a> Update<'a> {
         Ok(())
     }
 
+    /// A folder may only have been moved to its host. So unless its member is revoked, only an
+    /// update or a new member drops it, and never so many that the rest could bootstrap alone.
+    fn check_absent_members(&mut self, folders: &[Folder]) -> Result<()> {
+        let mut absent = Vec::new();
+        for name in Lists::new(folders, &BTreeSet::new())?.absent {
+            let records = issued::records_of(self.directory, &name)?;
+            let is_revoked = |it: &Record| self.is_revoked(&it.certificate.public_key);
+            if records.is_empty() || !records.iter().all(is_revoked) {
+                absent.push(name);
+            }
+        }
+        if absent.is_empty() || !self.problems.is_empty() {
+            return Ok(());
+        }
+        let members = Vec::from_iter(folders.iter().filter(|it| it.configuration.is_some()));
+        let changes_members = self.purpose == Purpose::Update
+            || members
+                .iter()
+                .any(|it| self.purpose == Purpose::Add(&it.name));
+        let names = absent.join(" ");
+        if changes_members && absent.len() <= members.len() {
+            doubts::warn([format!(
+                "dropping {names} from the members, for lack of a folder"
+            )]);
+        } else {
+            self.problems.push(Error::new(format!(
+                "these members have no folder: {names}; copy each back or, if it has left the \
+                 cluster, run `quoratectl cert revoke` for it"
+            )));
+        }
+        Ok(())
+    }
+
     fn certificate(&mut self, folder: &Folder, role: Role) -> Result<()> {
         let [file, key_file] = ["crt", "key"].map(|it| folder.file(role.name, it));
         let old = self
@@ -110,8 +147,21 @@ impl<'a> Update<'a> {
         let key = self
             .directory
             .read(&key_file)?
+            .filter(|it| !it.trim().is_empty())
             .map(|it| KeyPair::from_pem(&it));
         let is_renewed = matches!(self.purpose, Purpose::Renew(it) if it.contains(&folder.name));
+        if let Some(old) = old
+            .as_ref()
+            .filter(|it| !self.own_authorities.contains(&it.issuer))
+        {
+            let lacking = hosts
+                .difference(&old.hosts)
+                .find(|it| !LOOPBACK.contains(&it.as_str()));
+            doubts::warn(match is_renewed {
+                true => Some(format!("{file} was from another CA, and is replaced")),
+                false => lacking.map(|it| format!("{file} is from another CA, and lacks {it}")),
+            });
+        }
         if let Some(old) = old.as_ref().filter(|_| !is_renewed) {
             let has_key = match &key {
                 Some(Ok(key)) => key.subject_public_key_info() == old.public_key,

@@ -28,7 +28,8 @@ pub(super) struct Configuration {
 }
 
 impl Configuration {
-    pub(super) fn read(file: &Path) -> Result<Self> {
+    /// `has_data_dir` is whether the command names the directory itself.
+    pub(super) fn read(file: &Path, has_data_dir: bool) -> Result<Self> {
         let text = fs::read(file).map_err(in_file(file))?;
         if String::from_utf8_lossy(&text).contains(STANDBY_COMMENT) {
             return Err(in_file(file)(
@@ -44,11 +45,26 @@ impl Configuration {
             unreachable!("this flag describes a member");
         };
         server.cluster.check_founders().map_err(Error::new)?;
+        if server.extended().force_new_cluster && server.cluster.members.len() > 1 {
+            return Err(in_file(file)(
+                "with force-new-cluster, this member would serve the restored data alone; remove \
+                 that setting",
+            ));
+        }
         let data_dir = match user {
             // A service's working directory is the root.
             Some(_) => Path::new("/").join(&server.data_dir),
             None => data_dir_by_hand(file, &server.cluster.name, &server.data_dir),
         };
+        let is_default = server.data_dir == Path::new(&format!("{}.quorate", server.cluster.name));
+        let is_elsewhere = file.with_file_name(".").canonicalize()? != fs::canonicalize(".")?;
+        if data_dir.is_relative() && !is_default && is_elsewhere && !has_data_dir {
+            return Err(in_file(file)(format!(
+                "the data directory {} depends on where the member starts; run this in the folder \
+                 of that file if it starts there, or else pass --data-dir",
+                data_dir.display()
+            )));
+        }
         Ok(Self {
             data_dir,
             members: server.cluster.members.into_keys().collect(),

@@ -98,7 +98,7 @@ impl Restore {
         let configuration = self
             .config_file
             .as_deref()
-            .map(Configuration::read)
+            .map(|file| Configuration::read(file, self.data_dir.is_some()))
             .transpose()?;
         if let Some(configuration) = &configuration {
             check_unused(self.data_dir.get_or_insert(configuration.data_dir.clone()))?;

@@ -10,6 +10,7 @@ mod health;
 mod history;
 mod limits;
 mod locks;
+mod long_calls;
 mod members;
 mod one_cluster;
 pub(crate) mod purge;
@@ -19,7 +20,6 @@ mod setup_update;
 mod undo;
 mod undo_model;
 mod usage;
-mod long_calls;
 mod v3_outages;
 mod v3_subtrees;
 

@@ -192,3 +192,81 @@ fn an_argument_that_was_meant_otherwise_gets_a_warning_or_an_error() {
         Directory(Scratch::new()).prints(script, text);
     }
 }
+
+#[test]
+fn a_revocation_reaches_the_connections_of_a_dropped_ca_and_is_not_undone() {
+    let directory = Directory::after(&format!("{INIT}; ctl cert add . app; cp -r root .old"));
+    directory.sh(
+        "for step in new-ca renew drop-old-ca; do ctl cert $step .; done
+         ctl cert revoke . app; cp a/client-ca.revoked.crl .stale",
+    );
+    assert!(!directory.is_revoked(".old/client.crt"));
+    // As if the command had been killed after its first file.
+    directory.sh("cp root/client.crt ca/revoked/first.crt; ctl cert update .");
+    assert!(directory.is_revoked(".old/client.crt"));
+
+    let [missing, stale, current] =
+        [None, Some(".stale"), Some("a/client-ca.revoked.crl")].map(|list| {
+            let verifier = Verifier::new(&directory.pem("a/client-ca.crt")).expect("a CA");
+            verifier
+                .with_crls(list.map(|it| directory.pem(it)).as_ref())
+                .expect("lists")
+        });
+    assert!(current.keeps_revocations_of(&stale).is_ok());
+    assert!(stale.keeps_revocations_of(&current).is_err());
+    assert!(missing.keeps_revocations_of(&current).is_err());
+}
+
+#[test]
+fn members_whose_folders_have_moved_stay_listed() {
+    let directory = Directory::after(&format!("{INIT}; mv b .b; mv c .c"));
+    for command in ["add . app", "renew .", "new-ca ."] {
+        directory.prints(&format!("ctl cert {command}"), "no folder: b c");
+        assert!(directory.has("a/quorate.yaml", "c=") && directory.has("root/env", "10.0.0.2"));
+    }
+    directory.changes_nothing("! ctl cert update .", "no folder: b c");
+    directory.prints("mv .b b; ctl cert update .", "dropping c");
+    directory.sh("rm -r b; ctl cert revoke . b");
+    assert!(!directory.has("a/quorate.yaml", "b="));
+}
+
+#[test]
+fn init_finishes_an_interrupted_run() {
+    for missing in [
+        "ca/* a b c root",
+        "ca/issued a/*.crt a/*.key b c root/*.crt",
+    ] {
+        let directory = Directory::after(&format!("{INIT}; rm -r {missing}"));
+        directory.changes_nothing("! ctl cert update .", "Error");
+        directory.sh(INIT);
+        assert!(
+            directory.has("a/quorate.yaml", "c=") && directory.covers("c/peer.crt", "10.0.0.3")
+        );
+    }
+}
+
+#[test]
+fn no_command_claims_to_have_handled_a_certificate_from_another_ca() {
+    let script = format!("{INIT}; ctl init .other a=10.0.0.1; cp .other/a/server.* a");
+    let directory = Directory::after(&script);
+    directory.prints(
+        "ctl cert update . --hosts lb.test",
+        "another CA, and lacks lb.test",
+    );
+    directory.changes_nothing("! ctl cert revoke . a", "revoke it there");
+    directory.prints("ctl cert renew .", "was from another CA");
+}
+
+#[test]
+fn a_restore_refuses_settings_with_which_the_member_would_serve_something_else() {
+    for (line, problem) in [
+        ("data-dir: data", "pass --data-dir"),
+        ("force-new-cluster: true", "alone"),
+    ] {
+        let directory = Directory::after(&format!("{INIT}; echo {line} >>a/quorate.yaml"));
+        directory.changes_nothing(
+            "! ctl snapshot restore x --config-file a/quorate.yaml",
+            problem,
+        );
+    }
+}
