@@ -3,8 +3,8 @@
 //! Watches share one read per slice. A slice stays cached while a watch reads it, so watches at
 //! different positions cannot evict each other's slices. Other watches wait for a free slot.
 //!
-//! One revision can make a slice of any size, so the cache has a limit in bytes too. Beyond that, it
-//! loads nothing more until watches have left the slices that it holds.
+//! One revision can make a slice of any size, so the cache has a limit in bytes too. Beyond that,
+//! it loads nothing more until watches have left the slices that it holds.
 //!
 //! The driver can choose to read only the values that the waiting watches need. If another watch
 //! needs others, the slice is read again for all its readers. The earlier ones continue meanwhile,

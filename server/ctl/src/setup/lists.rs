@@ -1,5 +1,6 @@
-//! Updates the lists of members: `initial-cluster` in each `quorate.yaml`, and the endpoints in each
-//! client's `env`. Both leave out the standby, so that a restore does not wait for another site.
+//! Updates the lists of members: `initial-cluster` in each `quorate.yaml`, and the endpoints in
+//! each client's `env`. Both leave out the standby, so that a restore does not wait for another
+//! site.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -137,7 +138,7 @@ impl Lists {
             self.endpoint_lines(),
         );
         format!(
-            r#"# For quoratectl and etcdctl. In bash and zsh, it also works in a copy of this folder.
+            r#"# For quoratectl and etcdctl. In bash and zsh, it works in a copy of this folder.
 quorate_folder={folder}
 if [ -n "${{BASH_SOURCE:-}}${{ZSH_VERSION:-}}" ]; then
     quorate_folder=$(dirname "$(realpath "${{BASH_SOURCE:-$0}}")")
