@@ -10,16 +10,24 @@ from sandbox import artifact  # isort: skip
 
 from guest import Guest, parse_arguments
 from launcher import new_directory, run_cases
-from life.pages import Shell, perform, section, steps
+from life.pages import Shell, Step, perform, section, steps
 from life.prometheus import check_job
 
 # The manual's second address is the test's own.
 ADDRESSES = {"1": "10.0.0.1", "2": "10.0.0.12", "3": "10.0.0.13", "9": "10.0.0.1"}
-SSH = """#!/bin/sh
+# dbclient has no option against its two lines about the host key.
+SSH = """#!/bin/bash
 case $1 in a) host={} ;; b) host={} ;; c) host={} ;; esac
 shift
-exec dbclient -q -y -y root@$host "$@"
+set -o pipefail
+dbclient -y -y root@$host "$@" 2>&1 | sed '/skipping hostkey check/,+1d'
 """.format(*ADDRESSES.values())
+# Three emulated CPUs are too slow for the default timeouts.
+LONGER_TIMEOUTS = """
+    sed -i -e '$a heartbeat-interval: 2000' -e '$a election-timeout: 20000' cluster/*/quorate.yaml
+    export $(printf 'QUORATECTL_%s_TIMEOUT=60s\\n' DIAL COMMAND KEEPALIVE |
+        tee -a /etc/default/quorate-backup)
+"""
 
 
 def text(page, heading):
@@ -30,6 +38,8 @@ def follow(shell, page, *headings):
     for heading in headings:
         for step in steps(text(page, heading)):
             perform(shell, step)
+            if step.command.startswith("quoratectl init"):
+                perform(shell, Step(LONGER_TIMEOUTS.strip(), None, {}))
 
 
 def the_production_page(arguments):
@@ -40,11 +50,11 @@ def the_production_page(arguments):
     admin = Guest(arguments.tree, files)
     for number in "23":
         Guest(arguments.tree, {}, ADDRESSES[number])
-    shell = Shell(admin.ssh)
+    shell = Shell(admin.ssh, slowdown=4)
     try:
         follow(shell, "production", "Install", "Create the cluster", "Add users", "Start the backup")
         (directory / "alerts.yaml").write_text(admin.sh("cat /usr/share/quorate/alerts.yaml"))
-        check_job(text("production", "Monitor"), directory / "alerts.yaml")
+        check_job(text("production", "Monitor"), directory / "alerts.yaml", interval=15)
         follow(shell, "production", "Check", "Restart or change a setting")
         follow(shell, "incidents", "From the backup")
     except AssertionError as error:

@@ -111,8 +111,9 @@ def matches(shown: str, output: str, varies: dict[str, str]) -> bool:
 class Shell:
     """One Bash process, so that variables and background jobs outlive a command."""
 
-    def __init__(self, prefix: list[str | Path]) -> None:
-        self.bash = Process(*prefix, "bash")
+    def __init__(self, prefix: list[str | Path], slowdown: int = 1) -> None:
+        """`slowdown` multiplies the time limits."""
+        self.bash, self.slowdown = Process(*prefix, "bash"), slowdown
         # Whether `doctor --strict` may still warn of an earlier incident.
         self.has_past = False
         self.run("trap failed=1 ERR")
@@ -125,7 +126,7 @@ class Shell:
         script = f'failed=0; {{ {command}\n}} <<<y 2>&1; echo "[ended $failed$?]"\n'
         self.bash.child.stdin.write(script.encode())
         try:
-            self.bash.expect("[ended ", COMMAND_SECONDS)
+            self.bash.expect("[ended ", COMMAND_SECONDS * self.slowdown)
         except AssertionError as error:
             error.add_note(self.bash.tail(30))
             raise
@@ -141,7 +142,7 @@ def warns_only_of_the_past(output: str) -> bool:
 def perform(shell: Shell, step: Step) -> None:
     command = substitute(step.command, step.varies)
     print(f"$ {command}", flush=True)
-    deadline = time.monotonic() + (RETRY_SECONDS if READS.match(command) else 0)
+    deadline = time.monotonic() + (RETRY_SECONDS * shell.slowdown if READS.match(command) else 0)
     while True:
         passed, output = shell.run(command)
         passed = passed or shell.has_past and warns_only_of_the_past(output)

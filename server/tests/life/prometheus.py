@@ -7,12 +7,12 @@ from launcher import Process, equal, new_directory, request
 API = "http://127.0.0.1:9090/api/v1"
 
 
-def check_job(section, alerts):
-    """`alerts` stands for the package's file."""
+def check_job(section, alerts, interval=5):
+    """`alerts` stands for the package's file. It scrapes every `interval` seconds."""
     job = re.search(r"(?s)```yaml\n(.*?)```", section)[1]
     job = job.replace("/usr/share/quorate/alerts.yaml", str(alerts))
     directory = new_directory()
-    (directory / "prometheus.yml").write_text(job + "global: {scrape_interval: 5s}\n")
+    (directory / "prometheus.yml").write_text(job + f"global: {{scrape_interval: {interval}s}}\n")
     flags = [f"--config.file={directory}/prometheus.yml", f"--storage.tsdb.path={directory}"]
 
     def count(query):
