@@ -15,12 +15,11 @@ from life.prometheus import check_job
 
 # The manual's second address is the test's own.
 ADDRESSES = {"1": "10.0.0.1", "2": "10.0.0.12", "3": "10.0.0.13", "9": "10.0.0.1"}
-# dbclient has no option against its two lines about the host key.
+# dbclient has no option against its lines about the host key, and reorders its two streams.
 SSH = """#!/bin/bash
 case $1 in a) host={} ;; b) host={} ;; c) host={} ;; esac
 shift
-set -o pipefail
-dbclient -y -y root@$host "$@" 2>&1 | sed '/skipping hostkey check/,+1d'
+dbclient -y -y root@$host "exec 2>&1; $*" 2>>/root/dbclient.log
 """.format(*ADDRESSES.values())
 # Three emulated CPUs are too slow for the default timeouts.
 LONGER_TIMEOUTS = """
