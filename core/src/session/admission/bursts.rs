@@ -40,6 +40,10 @@ const LINK_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The least of bodies that go on over a full link, in case its client had only paused.
 const LINK_BYTES_MIN: u64 = 4 << 20;
 
+/// The widest window of a connection, as in etcd. A client may queue that much for its socket at
+/// once, and no keepalive can pass it there.
+const CONNECTION_BYTES_MAX: usize = 16 << 20;
+
 /// When a connection's link was last full, and the bytes that it moves in [`LINK_WAIT_MAX`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FullLink {
@@ -137,7 +141,8 @@ impl<H: Clone, W> Admission<H, W> {
         Allowance {
             calls: fitting.max(least.saturating_sub(connection.requests - connection.lasting)),
             stream_bytes,
-            connection_bytes: in_flight_bytes + connection.upload_bytes / BODY_COPIES,
+            connection_bytes: CONNECTION_BYTES_MAX
+                .min(in_flight_bytes + connection.upload_bytes / BODY_COPIES),
         }
     }
 
