@@ -23,7 +23,8 @@ use crate::time::{Duration, Instant};
 const SLOT_BYTES: usize = 16 << 20;
 
 /// The most recent slice may exceed the limit for this long after its use. Its watch may only be
-/// waiting for credit, and would otherwise read it again for each batch.
+/// waiting for credit, and would otherwise read it again for each batch. The same goes for a slice
+/// that was dropped and needed again, since v2 clients wait anew for each event.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// Invariant: a needed slice is either in `queue` or in one of at most `slots_max` slots. Only
@@ -37,8 +38,10 @@ pub(super) struct ColdSlices {
     /// The slices that must be read again, until that is requested. They keep their slots.
     reloads: BTreeSet<SliceId>,
     uses: u64,
-    /// While a slice lingers, the number of its last use, and when it is dropped.
-    lingering: Option<(u64, Instant)>,
+    /// The last `slots_max` slices that were dropped for their bytes.
+    dropped: VecDeque<SliceId>,
+    /// When the next slice that lingers is dropped.
+    deadline: Option<Instant>,
 }
 
 #[derive(Clone, Debug)]
@@ -63,6 +66,7 @@ struct Slot {
     loaded: Option<Loaded>,
     is_loading: bool,
     used: u64,
+    lingers_until: Option<Instant>,
 }
 
 impl ColdSlices {
@@ -75,7 +79,8 @@ impl ColdSlices {
             queue: VecDeque::new(),
             reloads: BTreeSet::new(),
             uses: 0,
-            lingering: None,
+            dropped: VecDeque::new(),
+            deadline: None,
         }
     }
 
@@ -97,7 +102,7 @@ impl ColdSlices {
         self.uses += 1;
         match self.slots.get_mut(&slice) {
             Some(slot) => {
-                slot.used = self.uses;
+                (slot.used, slot.lingers_until) = (self.uses, None);
                 let is_covered = |it: &Coverage| {
                     covers(
                         if needs_previous {
@@ -160,7 +165,7 @@ impl ColdSlices {
             return None;
         }
         while self.slots.len() >= self.slots_max {
-            let (oldest, _) = self.oldest_unread()?;
+            let oldest = *self.unread().first()?;
             self.slots.remove(&oldest);
         }
         self.queue.pop_front();
@@ -178,24 +183,26 @@ impl ColdSlices {
 
     /// Removes a slice that no watch reads, if the cache exceeds its limit in bytes.
     pub(super) fn take_excess(&mut self, now: Instant) -> Option<(SliceId, SliceEvents)> {
-        let lingering = self.lingering.take();
+        self.deadline = None;
         if self.slots.is_empty() || !self.exceeds_limit(|_| true) {
             return None;
         }
-        let (slice, used) = self.oldest_unread()?;
-        let until = lingering
-            .filter(|it| it.0 == used)
-            .map_or(now + LINGER, |it| it.1);
-        if used == self.uses && now < until {
-            self.lingering = Some((used, until));
-            return None;
+        for slice in self.unread() {
+            let slot = self.slots.get_mut(&slice)?;
+            let until = *slot.lingers_until.get_or_insert(now + LINGER);
+            if now < until && (slot.used == self.uses || self.dropped.contains(&slice)) {
+                self.deadline = Some(self.deadline.map_or(until, |it| it.min(until)));
+                continue;
+            }
+            self.dropped.push_front(slice);
+            self.dropped.truncate(self.slots_max);
+            return Some((slice, self.slots.remove(&slice)?.loaded?.events));
         }
-        let loaded = self.slots.remove(&slice)?.loaded?;
-        Some((slice, loaded.events))
+        None
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.lingering.map(|(_, until)| until)
+        self.deadline
     }
 
     fn exceeds_limit(&self, counts: impl Fn(&SliceId) -> bool) -> bool {
@@ -204,12 +211,12 @@ impl ColdSlices {
         sizes.sum::<usize>() > self.slots_max.saturating_mul(SLOT_BYTES)
     }
 
-    fn oldest_unread(&self) -> Option<(SliceId, u64)> {
-        let held = self.slots.iter().filter(|(_, slot)| !slot.is_loading);
-        let unread = held.filter(|(slice, _)| !self.readers.contains_key(slice));
-        unread
-            .map(|(&slice, slot)| (slice, slot.used))
-            .min_by_key(|&(_, used)| used)
+    /// The loaded slices without readers, from the least recently used.
+    fn unread(&self) -> Vec<SliceId> {
+        let mut slots: Vec<_> = self.slots.iter().collect();
+        slots.retain(|(slice, slot)| !slot.is_loading && !self.readers.contains_key(slice));
+        slots.sort_by_key(|(_, slot)| slot.used);
+        slots.into_iter().map(|(&slice, _)| slice).collect()
     }
 
     /// Stores the result of a load, which is `None` on failure. Returns the readers.
@@ -310,6 +317,23 @@ mod tests {
         assert_eq!(cold.take_excess(start), None);
         assert_eq!(cold.deadline(), Some(start + LINGER));
         assert!(cold.take_excess(start + LINGER).is_some());
+    }
+
+    #[test]
+    fn two_large_slices_that_are_read_in_turn_stay_until_both_are_idle() {
+        let (mut cold, start, mut loads) = (ColdSlices::new(SLOTS), Instant::default(), 0);
+        for id in [slice(1), slice(2)].repeat(10) {
+            cold.read(id, watch(1), &KeyRange::all(), true);
+            if let Some(id) = cold.next_to_load() {
+                cold.arrived(id, Some(loaded(SLOTS * SLOT_BYTES + 1, None)));
+                loads += 1;
+            }
+            cold.leave(id, watch(1));
+            while cold.take_excess(start).is_some() {}
+        }
+        assert_eq!(loads, 4);
+        while cold.take_excess(start + LINGER).is_some() {}
+        assert!(cold.slots.is_empty());
     }
 
     #[test]
