@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
@@ -33,6 +33,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const WORKING_BYTES: usize = 4 << 20;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Passes follow each other for this long, since each turn costs a round trip to the quorum.
+const TURN: Duration = Duration::from_millis(100);
 
 /// An authorized request.
 #[derive(Clone)]
@@ -194,13 +197,15 @@ impl Count {
                 .node
                 .read_history_for(self.owner.clone(), move |history| {
                     let permissions = permit.auth().permissions(permit.user());
-                    let mut keys = 0;
-                    history.advance(&mut scan, &mut |key, changes, bytes| {
-                        keys += 1;
-                        if permissions.can_read(key, b"") {
-                            tally.add(key, changes, bytes);
-                        }
-                    });
+                    let (mut keys, began) = (0, Instant::now());
+                    while !scan.is_finished() && began.elapsed() < TURN {
+                        history.advance(&mut scan, &mut |key, changes, bytes| {
+                            keys += 1;
+                            if permissions.can_read(key, b"") {
+                                tally.add(key, changes, bytes);
+                            }
+                        });
+                    }
                     // A pass that has only rebuilt an index is progress too.
                     visited.fetch_add(keys.max(1), Ordering::Relaxed);
                     (scan, tally)

@@ -12,8 +12,9 @@ use quorate_core::store::{SliceId, Value};
 use super::SliceFiles;
 use super::index::KeyBatch;
 
-/// A pass ends once it has read and reported this much. Rebuilding an index ends it too.
-const PASS_BYTES: usize = 16 << 20;
+/// A pass ends once it has read and reported this much. Rebuilding an index ends it too. It is
+/// a few hundred reads, which fit a request's timeout even on a slow disk.
+const PASS_BYTES: usize = 1 << 20;
 
 /// A scan in progress.
 #[derive(Debug, Default)]
@@ -40,9 +41,10 @@ impl KeyScan {
                 scan.add(key.clone(), 1, bytes as u64);
             }
         });
+        let share = files.directory.disk().limits().key_scan_bytes / slices.len().max(1);
         Self {
             prefix: prefix.to_vec(),
-            batch_bytes: files.directory.disk().limits().key_scan_bytes / slices.len().max(1),
+            batch_bytes: share.min(PASS_BYTES),
             cursors: slices.into_iter().map(|id| (prefix.to_vec(), id)).collect(),
             has_gap: visited.is_err(),
             ..scan
