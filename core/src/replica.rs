@@ -351,7 +351,7 @@ impl Replica {
                 self.watches.unwatch(watch);
             }
             Input::Persisted { through } => self.raft.persisted(now, through),
-            Input::Checkpointed { applied } => self.on_checkpointed(applied),
+            Input::Checkpointed { applied } => self.on_checkpointed(now, applied),
             Input::CheckpointFailed { changes } => {
                 self.schedule.failed(now);
                 self.store.merge_back(changes);
@@ -621,12 +621,12 @@ impl Replica {
         self.raft.unreachable(peer);
     }
 
-    fn on_checkpointed(&mut self, applied: LogId) {
+    fn on_checkpointed(&mut self, now: Instant, applied: LogId) {
         assert!(
             applied >= self.checkpointed,
             "checkpoint {applied} goes back"
         );
-        self.schedule.succeeded(applied);
+        self.schedule.succeeded(now, applied);
         self.store
             .checkpointed(applied, self.config.history_hot_bytes);
         self.checkpointed = applied;

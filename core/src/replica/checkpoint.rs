@@ -41,6 +41,8 @@ pub(super) struct Schedule {
     /// Whether the driver reports progress. Writes are paced only then.
     has_reports: bool,
     progress: Option<Progress>,
+    /// The time that the previous checkpoint took after its last report, unless it was stuck.
+    last_tail: Duration,
     /// Whether the checkpoint is so slow that the next will be due before it ends.
     pub(super) is_saturated: bool,
 }
@@ -71,6 +73,7 @@ impl Schedule {
             election_timeout: config.election_timeout,
             has_reports: false,
             progress: None,
+            last_tail: Duration::ZERO,
             is_saturated: false,
         }
     }
@@ -175,7 +178,8 @@ impl Schedule {
         if self.in_flight.is_none() {
             progress.keep_alive(now);
         }
-        let (estimate, limit) = (progress.estimate(now, self.election_timeout)?, limit?);
+        let estimate = progress.estimate(now, self.election_timeout, self.last_tail)?;
+        let limit = limit?;
         let saving = self.in_flight.as_ref().map_or(0, |it| it.bytes);
         let room = limit.checked_sub(saving.saturating_add(self.bytes))?;
         self.is_saturated = estimate.reaches(self.bytes, self.bytes_max());
@@ -210,11 +214,15 @@ impl Schedule {
         self.in_flight.as_ref().is_some_and(|it| it.awaits_space)
     }
 
-    pub(super) fn succeeded(&mut self, applied: LogId) {
+    pub(super) fn succeeded(&mut self, now: Instant, applied: LogId) {
         let done = self.in_flight.take().map(|taken| taken.applied);
         assert_eq!(done, Some(applied), "this checkpoint was not requested");
         self.failures = 0;
-        self.progress = None;
+        let progress = self
+            .progress
+            .take()
+            .filter(|it| !it.is_stuck(now, self.election_timeout));
+        self.last_tail = progress.and_then(|it| it.tail(now)).unwrap_or_default();
     }
 
     /// Records that the checkpoint failed and its changes are unsaved again. It is retried with
@@ -348,7 +356,7 @@ mod tests {
         schedule.begin(APPLIED);
         schedule.applied(seconds(2), 100);
         assert_eq!(schedule.deadline(), None);
-        schedule.succeeded(APPLIED);
+        schedule.succeeded(seconds(2), APPLIED);
         assert_eq!(schedule.deadline(), Some(seconds(2)));
     }
 

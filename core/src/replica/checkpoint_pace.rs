@@ -1,10 +1,17 @@
 //! Estimates when a checkpoint will end, and the rate at which writes may fill the backlog's
 //! remaining room until then.
+//!
+//! The syncs that end a checkpoint, its *tail*, come after the last report. On a slow disk they can
+//! take longer than all the rest.
 
 use crate::time::{Duration, Instant};
 
 /// Until its first report, a checkpoint is assumed to take this multiple of its time so far.
 const UNREPORTED_FACTOR: u32 = 4;
+
+/// After that, it is assumed to take at most this multiple. Its time so far includes preparations
+/// that count as no work, and a write that has got a late slot keeps it.
+const REPORTED_FACTOR_MAX: u64 = 16;
 
 /// The room must last longer than the estimate by its duration, divided by this.
 const MARGIN_DIVISOR: u32 = 4;
@@ -12,6 +19,10 @@ const MARGIN_DIVISOR: u32 = 4;
 /// A checkpoint is stuck after this many election timeouts without a report. Writes then run into
 /// the backlog's limit, at which a leader hands over.
 const STUCK_TIMEOUTS: u32 = 5;
+
+/// A tail may also take this multiple of the time before it, up to this many election timeouts.
+const TAIL_FACTOR: u32 = 8;
+const TAIL_TIMEOUTS_MAX: u32 = 30;
 
 /// The progress of a checkpoint that is in flight, or that is due and cannot begin yet.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +50,10 @@ impl Progress {
     }
 
     pub(super) fn report(&mut self, now: Instant, done: u64, total: u64) {
-        self.units = (done.max(1), total.max(done).max(1));
+        self.units = (
+            done.max(total / REPORTED_FACTOR_MAX).max(1),
+            total.max(done).max(1),
+        );
         self.keep_alive(now);
     }
 
@@ -47,17 +61,36 @@ impl Progress {
         self.reported_at = now;
     }
 
+    /// The duration of the tail so far, if it has begun.
+    pub(super) fn tail(&self, now: Instant) -> Option<Duration> {
+        let (done, total) = self.units;
+        (done == total).then(|| now.since(self.reported_at))
+    }
+
+    pub(super) fn is_stuck(&self, now: Instant, election_timeout: Duration) -> bool {
+        let tail_max = self.reported_at.since(self.began) * TAIL_FACTOR;
+        let tail_max = tail_max.min(election_timeout * TAIL_TIMEOUTS_MAX);
+        now.since(self.reported_at) > election_timeout * STUCK_TIMEOUTS
+            && self.tail(now).is_none_or(|it| it > tail_max)
+    }
+
     /// `None` if the checkpoint is stuck, or so brief that writes can just wait for its end.
-    pub(super) fn estimate(&self, now: Instant, election_timeout: Duration) -> Option<Estimate> {
+    pub(super) fn estimate(
+        &self,
+        now: Instant,
+        election_timeout: Duration,
+        last_tail: Duration,
+    ) -> Option<Estimate> {
         let (elapsed, (done, total)) = (now.since(self.began), self.units);
         // The first few reports would give a poor estimate.
-        if elapsed < election_timeout / 16
-            || now.since(self.reported_at) > election_timeout * STUCK_TIMEOUTS
-        {
+        if elapsed < election_timeout / 16 || self.is_stuck(now, election_timeout) {
             return None;
         }
         let nanos = elapsed.as_nanos() * u128::from(total) / u128::from(done);
-        let duration = Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX));
+        // The tail is assumed to last as long as the previous one, or else as long again.
+        let tail = self.tail(now).unwrap_or_default();
+        let duration = Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
+            + last_tail.saturating_sub(tail).max(tail);
         (duration >= election_timeout / 2).then_some(Estimate { elapsed, duration })
     }
 }

@@ -184,6 +184,10 @@ impl Replica {
     pub(super) fn update_throttle(&mut self, now: Instant) {
         let limit = self.memory.checkpoint_backlog_max;
         let rate = self.schedule.write_rate(now, limit, self.raft.is_leader());
+        if let (Some(_), Some(limit)) = (rate, limit) {
+            self.raft
+                .set_checkpoint_backlog(self.schedule.backlog(), limit);
+        }
         if self.raft.set_checkpoint_rate(now, rate) {
             self.forwards.retry_throttled();
         }

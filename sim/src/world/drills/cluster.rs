@@ -41,7 +41,7 @@ pub(super) struct Member {
     pub(super) work_unit: Duration,
     pub(super) sync_time: Duration,
     pub(super) checkpoint_time: Duration,
-    /// The percent of a checkpoint's work that it reports, at equal intervals.
+    /// The percent of a checkpoint's work that it reports, at equal intervals, until it is 100.
     pub(super) checkpoint_reports: Vec<u64>,
     /// Pending inputs, by time of arrival and then by sequence number.
     inbox: BTreeMap<(Instant, u64), Input>,
@@ -170,6 +170,9 @@ impl Cluster {
                     for (number, done) in (1..).zip(reports) {
                         let report = Input::CheckpointProgress { done, total: 100 };
                         self.deliver(index, end + time * number / count, report);
+                        if done == 100 {
+                            break;
+                        }
                     }
                     self.deliver(index, end + time, Input::Checkpointed { applied });
                 }

@@ -46,7 +46,9 @@ fn slow_down(cluster: &mut Cluster, index: usize, draw: &mut Draw) {
     // The work is not proportional to the time: this percentage is done after half of it.
     let half = draw.between(30, 70);
     let done = |step: u64| (half * step.min(50) + (100 - half) * step.saturating_sub(50)) / 50;
-    member.checkpoint_reports = (1..=100).map(done).collect();
+    // The final syncs take up to twice as long as the work, and report nothing.
+    let steps = 1..=*draw.pick(&[100, 150, 300]);
+    member.checkpoint_reports = steps.map(|it| done(it.min(100))).collect();
     let mut policy = member.replica.policy().clone();
     policy.checkpoint_backlog_max = Some(BACKLOG_BYTES);
     cluster.send(index, Input::SetPolicy(policy));
@@ -93,5 +95,30 @@ mod tests {
             let draw = Seed::new(seed).draw(Purpose::Options, 0, 0);
             assert_eq!(run(draw), Ok(()), "seed {seed}");
         }
+    }
+
+    #[test]
+    fn a_burst_waits_little_while_the_backlog_has_room() {
+        let mut draw = Seed::new(0).draw(Purpose::Options, 0, 0);
+        let config = Config {
+            checkpoint_bytes: BACKLOG_BYTES / 16,
+            ..Config::default()
+        };
+        let mut cluster = Cluster::with_members(&mut draw, 2 * LATENCY, config, 1);
+        cluster.start().unwrap();
+        slow_down(&mut cluster, 0, &mut draw);
+        for (ids, delay) in [(0..40, LATENCY), (40..200, Duration::from_secs(1))] {
+            let (arrival, mut pending) = (cluster.now + delay, ids.clone().count());
+            for id in ids {
+                cluster.deliver(0, arrival, call(RequestId(id), put("/key", 0)));
+            }
+            while pending > 0 {
+                let (_, outputs) = cluster.step().unwrap();
+                let is_done = |it: &&Output| matches!(it, Output::Reply { result: Ok(_), .. });
+                pending -= outputs.iter().filter(is_done).count();
+                assert!(cluster.now.since(arrival) < Duration::from_secs(2));
+            }
+        }
+        assert!(cluster.members[0].replica.is_paced());
     }
 }
