@@ -168,7 +168,8 @@ fn wider_searches(searches: &[Search]) -> Vec<Option<usize>> {
     let mut wider: Vec<Option<usize>> = Vec::with_capacity(searches.len());
     for (at, Search { keys, .. }) in searches.iter().enumerate() {
         let mut earlier = core::iter::successors(at.checked_sub(1), |&it| wider[it]);
-        let is_wider = |it: &KeyRange| it.covers(keys) && it.end != keys.end;
+        // That an empty range lacks a key says nothing about the others.
+        let is_wider = |it: &KeyRange| keys.is_empty() || it.covers(keys) && it.end != keys.end;
         let found = earlier.find(|&it| is_wider(&searches[it].keys));
         wider.push(found);
     }
@@ -284,6 +285,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(20_000))]
+
         #[test]
         fn a_visitor_matches_exactly_the_ranges_with_a_key(
             mut ranges in vec((vec(0..4_u8, 1..3), vec(0..4_u8, 0..3)), 0..12),
