@@ -35,6 +35,8 @@ pub(super) struct Schedule {
     failures: u32,
     /// Live bytes deleted since the last checkpoint began.
     freed: u64,
+    /// Whether they count without disk pressure too.
+    pub(super) counts_freed: bool,
     is_under_pressure: bool,
     is_expedited: bool,
     election_timeout: Duration,
@@ -68,6 +70,7 @@ impl Schedule {
             not_before: now,
             failures: 0,
             freed: 0,
+            counts_freed: false,
             is_under_pressure: false,
             is_expedited: false,
             election_timeout: config.election_timeout,
@@ -149,7 +152,7 @@ impl Schedule {
 
     /// Deleted values count, because history keeps them in memory until it is saved.
     fn is_large(&self) -> bool {
-        self.freed.max(self.bytes as u64) >= self.bytes_max() as u64
+        self.bytes >= self.bytes_max() || self.counts_freed && self.freed >= self.bytes_max() as u64
     }
 
     pub(super) fn on_progress(&mut self, now: Instant, done: u64, total: u64) {
@@ -307,6 +310,7 @@ mod tests {
     fn a_large_delete_makes_a_checkpoint_due() {
         let mut schedule = schedule();
         schedule.applied(seconds(1), 1);
+        schedule.counts_freed = true;
         schedule.freed(99);
         assert_eq!(schedule.deadline(), Some(seconds(301)));
         schedule.freed(1);

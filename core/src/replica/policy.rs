@@ -62,6 +62,7 @@ pub struct Policy {
     /// beyond the previous one. Then a leader delays new data, and a follower stops acknowledging.
     /// If that lasts, the leader transfers leadership to a member that keeps up. With
     /// [reports of progress](super::Input::CheckpointProgress), writes slow down before the limit.
+    /// With any limit, a large delete makes a checkpoint due, which frees its memory.
     pub checkpoint_backlog_max: Option<usize>,
     /// The same limit for the committed log that waits to be applied. If either backlog exceeds its
     /// own limit by a further `apply_backlog_max` bytes, a leader refuses deletes and keepalives.
@@ -145,6 +146,7 @@ impl Replica {
         self.watches.credit_bytes = policy.watch_credit_bytes;
         self.raft
             .set_full_disk_allowance(policy.full_disk_allowance);
+        self.schedule.counts_freed = policy.checkpoint_backlog_max.is_some();
         self.policy = policy;
         self.plan_memory();
         if !self.policy.scales_checkpoints {

@@ -101,7 +101,7 @@ mod tests {
     fn a_burst_waits_little_while_the_backlog_has_room() {
         let mut draw = Seed::new(0).draw(Purpose::Options, 0, 0);
         let config = Config {
-            checkpoint_bytes: BACKLOG_BYTES / 16,
+            checkpoint_bytes: BACKLOG_BYTES / 64,
             ..Config::default()
         };
         let mut cluster = Cluster::with_members(&mut draw, 2 * LATENCY, config, 1);
