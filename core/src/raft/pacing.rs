@@ -17,7 +17,7 @@ use crate::time::{Duration, Instant};
 const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(2);
 
 /// The longest wait for a checkpoint grows with its backlog, up to this percentage of the limit.
-/// A burst that has plenty of room thus keeps its deadline.
+/// A burst that has plenty of room thus waits less.
 const LONGEST_WAIT_PERCENT: u32 = 75;
 
 /// A leader hands over once its checkpoints have delayed writes for this many election timeouts.

@@ -24,7 +24,7 @@ const SLOT_BYTES: usize = 16 << 20;
 
 /// The most recent slice may exceed the limit for this long after its use. Its watch may only be
 /// waiting for credit, and would otherwise read it again for each batch. The same goes for a slice
-/// that was dropped and needed again, since v2 clients wait anew for each event.
+/// that was dropped and needed again, since a v2 client opens a new watch for each event.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// Invariant: a needed slice is either in `queue` or in one of at most `slots_max` slots. Only

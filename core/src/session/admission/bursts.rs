@@ -37,10 +37,10 @@ const NARROW_WINDOW_BYTES: usize = 256;
 /// A link is full if a body waits this long behind the others of its connection.
 const LINK_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The least of bodies that go on over a full link, in case its client had only paused.
+/// At least this many bytes of bodies go on over a full link, in case its client had only paused.
 const LINK_BYTES_MIN: u64 = 4 << 20;
 
-/// The widest window of a connection, as in etcd. A client may queue that much for its socket at
+/// The widest window of a connection. A client may queue that much for its socket at
 /// once, and no keepalive can pass it there.
 const CONNECTION_BYTES_MAX: usize = 16 << 20;
 
