@@ -488,13 +488,10 @@ fn a_search_reads_a_few_pages_of_each_index_and_watches_only_their_values() {
     );
 
     let mut watched = Vec::from_iter((1000..1050).map(|it| key(it * 2 + 1)));
-    assert_eq!(
-        history::read_for(&files, ids[1], &watched, &watched),
-        Ok([].into())
-    );
+    assert_eq!(history::read_for(&files, ids[1], &watched), Ok([].into()));
     assert_eq!(member.take_reads()[..2], [0, 0]);
     watched.push(key(2500));
-    let events = history::read_for(&files, ids[1], &watched, &watched).expect("readable");
+    let events = history::read_for(&files, ids[1], &watched).expect("readable");
     let changed = events.iter().filter(|it| watched[50].contains(&it.path));
     let sizes = Vec::from_iter(changed.map(|it| it.payload_bytes() as u64));
     assert_eq!(sizes, [5 + 2 * VALUE_BYTES]);
