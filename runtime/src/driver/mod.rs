@@ -559,10 +559,21 @@ impl Driver {
             }
             Output::WatchUpdate(notification) => self.streams.notify_v3(now, notification),
             Output::Impairment(impairment) => self.publish_impairment(impairment),
-            Output::Free(garbage) => self.workers.send(CheckpointMail::Free(garbage)),
+            Output::Free(garbage) => self.free(garbage),
             Output::FreeViews(views) => self.workers.send(CheckpointMail::FreeViews(views)),
             Output::Fault { peer, fault } => self.on_fault(peer, &fault),
             unknown => error!(?unknown, "quorate-core is newer than quorate-runtime"),
+        }
+    }
+
+    fn free(&self, garbage: Vec<quorate_core::store::SliceEvents>) {
+        /// Dropping a large delete takes seconds, for which the next checkpoint must not wait.
+        const QUEUED_EVENTS_MAX: usize = 1 << 16;
+
+        if garbage.iter().any(|it| it.len() > QUEUED_EVENTS_MAX) {
+            tokio::task::spawn_blocking(move || drop(garbage));
+        } else {
+            self.workers.send(CheckpointMail::Free(garbage));
         }
     }
 
