@@ -77,7 +77,9 @@ impl Replica {
                 self.store.v3_revision(),
             );
             let revision = self.v3.compactor.check(now, mode, interval, current);
-            if self.raft.is_leader() && revision > self.store.v3_compacted().max(1) {
+            // A copy of etcd keeps the history that etcd keeps.
+            let may_compact = self.raft.is_leader() && self.store.auth().move_allows(None);
+            if may_compact && revision > self.store.v3_compacted().max(1) {
                 let command = command(Request::Compact(revision).into(), None);
                 // If the proposal is refused, the next check proposes again.
                 let _ = self.raft.propose(now, Payload::Command(Arc::new(command)));

@@ -128,7 +128,7 @@ impl Expiry {
     /// is applied, because that entry may restart inherited TTLs.
     pub(super) fn deadline(&self, raft: &Raft, store: &Store) -> Option<Instant> {
         let leads = raft.is_leader() && store.applied().term == raft.hard_state().term;
-        if !leads || self.in_flight(raft, store) {
+        if !leads || self.in_flight(raft, store) || store.auth().suspends_expiry() {
             return None;
         }
         let (next, lease, ttl) = self.due_from(store, ClusterTime::ZERO).next()?;
@@ -360,8 +360,9 @@ impl Expiry {
     }
 }
 
+/// Whether any TTL is running.
 pub(super) fn has_ttls(store: &Store) -> bool {
-    store.v3_lease_count() > 0 || store.lease_count() > 0
+    (store.v3_lease_count() > 0 || store.lease_count() > 0) && !store.auth().suspends_expiry()
 }
 
 fn before(moment: ClusterTime) -> ClusterTime {

@@ -131,9 +131,13 @@ impl Replica {
         let Operation::V3(call) = &command.operation else {
             return false;
         };
-        let is_supported = match matches!(call.request, Request::Purge(_)) {
-            true => self.membership().format() >= ClusterFormat::V4,
-            false => is_active,
+        let is_supported = if matches!(call.request, Request::Purge(_)) {
+            self.membership().format() >= ClusterFormat::V4
+        } else if matches!(call.request, Request::Move(_)) {
+            // A release that cannot decode this request cannot load the state of a move either.
+            is_active && self.store.auth().move_state().is_some()
+        } else {
+            is_active
         };
         if is_supported && !call.request.is_too_deep() {
             return false;

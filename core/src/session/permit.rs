@@ -61,6 +61,8 @@ pub enum Need<'a> {
     },
     /// A v2 access to all of these kinds of node.
     Kinds(Access<'a>, NodeKinds),
+    /// A write that a move replays from etcd in this epoch. It needs the root role.
+    Replay(u64),
 }
 
 /// Why a request is not allowed.
@@ -75,6 +77,8 @@ pub enum Denial {
     Forbidden,
     /// Users or roles changed during every attempt.
     Outdated,
+    /// The cluster's part in a move from etcd does not allow this write.
+    Moving,
 }
 
 /// Allows a request under one version of the users and roles.
@@ -161,12 +165,26 @@ impl Permit {
 }
 
 impl Need<'_> {
+    fn is_barred_by_move(self, auth: &Auth) -> bool {
+        if let Self::Replay(epoch) = self {
+            return !auth.move_allows(Some(epoch));
+        }
+        let (Self::Call(request), Some(_)) = (self, auth.move_state()) else {
+            return false;
+        };
+        // An import skips revisions, which cannot be replayed into etcd.
+        matches!(request, Request::Import { .. }) || request.is_write() && !auth.move_allows(None)
+    }
+
     /// Returns the restricted v3 user, if any, and the allowed kinds of node.
     pub(super) fn check<'i>(
         self,
         auth: &Auth,
         identity: Identity<'i>,
     ) -> Result<(Option<&'i str>, NodeKinds), Denial> {
+        if self.is_barred_by_move(auth) {
+            return Err(Denial::Moving);
+        }
         if !auth.is_enabled() {
             return Ok((None, NodeKinds::ALL));
         }
@@ -193,7 +211,7 @@ impl Need<'_> {
             |kinds, is_enough: bool| is_enough.then_some((None, kinds)).ok_or(Denial::Forbidden);
         match self {
             Self::User => v3(&|_| true),
-            Self::Root => v3(&|_| false),
+            Self::Root | Self::Replay(_) => v3(&|_| false),
             Self::Call(request) => v3(&|user| user.allows(request)),
             Self::Range(keys) => v3(&|user| user.can_read(&keys.key, &keys.end)),
             Self::Read(access) => {

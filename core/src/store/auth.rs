@@ -7,6 +7,7 @@
 //!
 //! On disk, each user and role is one row, and `AuthHead` is one more.
 
+mod moving;
 mod permissions;
 mod ranges;
 mod requests;
@@ -19,13 +20,17 @@ use alloc::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use moving::MOVE_ROW;
 pub use permissions::{NodeKinds, Permissions};
 pub(super) use ranges::End;
 pub use rules::{Allowance, Rule, RuleError, Subject};
 
+use super::SystemTable;
 use super::row::{Row, RowKey};
 use super::tracker::ChangeTracker;
+use crate::encoding;
 use crate::ids::Index;
+use crate::protocol::v3::MoveState;
 use crate::protocol::{AuthEdit, Grant, KeptRevision, Role, User};
 use permissions::Coverage;
 use v3_state::V3State;
@@ -66,6 +71,7 @@ pub struct Auth {
     coverage: BTreeMap<String, Arc<Coverage>>,
     /// The operator's quotas and rate limits, decoded from their grants; see `rules`.
     rules: Arc<[Rule]>,
+    move_state: Option<MoveState>,
 }
 
 /// The global authentication state.
@@ -207,6 +213,9 @@ impl Auth {
                 self.index_role(&name);
                 is_new
             }
+            (key, Row::Key(row)) if key == SystemTable::Auth.key(MOVE_ROW) => {
+                encoding::take(&row.value).is_ok_and(|it| self.move_state.replace(it).is_none())
+            }
             // The v3 state is stored under reserved names in the table of keys.
             (RowKey::Key(name), Row::Key(row)) => {
                 let edit = self.v3.restore(name, &row);
@@ -226,7 +235,8 @@ impl Auth {
         let users = users.map(|(name, row)| (RowKey::User(name.clone()), Row::User(row.clone())));
         let roles = self.roles.iter();
         let roles = roles.map(|(name, row)| (RowKey::Role(name.clone()), Row::Role(row.clone())));
-        self.v3.rows().chain(head).chain(users).chain(roles)
+        let reserved = self.v3.rows().chain(self.move_row());
+        reserved.chain(head).chain(users).chain(roles)
     }
 }
 

@@ -17,15 +17,17 @@ use serde::{Deserialize, Serialize};
 
 pub use recovery::safe_index;
 
+use super::auth::MOVE_ROW;
 use super::cluster::ClusterRow;
 use super::key::Key;
 use super::row::{FORMAT, hash_encoded};
 use super::tag::Meta;
-use super::v3::{KEY_BYTES_MAX, KeyValue, Revisions, SharedLease};
+use super::v3::{KEY_BYTES_MAX, KeyValue, MoveState, Revisions, SharedLease};
 use super::{
     Auth, AuthHead, Changed, DirectoryRow, Head, KeyRow, LeaseRow, LoadError, Path, Role, Row,
     RowKey, Store, User, Value, reserved,
 };
+use crate::encoding;
 use crate::ids::{ChangeId, Index, LeaseId, LogId, Term, V2Index};
 use crate::membership::ClusterFormat;
 use crate::store::SystemTable;
@@ -111,6 +113,14 @@ pub struct Node {
 }
 
 impl Record {
+    /// The record that makes a restored cluster the copy in a move from etcd. No backup has it.
+    #[must_use]
+    pub fn for_move() -> Self {
+        let mut content = Vec::new();
+        encoding::put(&mut content, &MoveState::RESTORED);
+        Self::AuthRow(Value::new(MOVE_ROW), content.into())
+    }
+
     /// The key or directory that this record describes, if any.
     #[must_use]
     pub const fn node(&self) -> Option<&Node> {

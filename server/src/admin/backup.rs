@@ -19,6 +19,7 @@ use tokio::task::spawn_blocking;
 use super::history::uncached;
 use super::unavailable;
 use crate::admission::Record;
+use crate::auth::moving::refuse_during_move;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::http::body_reader::ByteBody;
@@ -111,6 +112,7 @@ pub(crate) async fn advance_index(
         return Ok(reply::not_allowed("PUT"));
     }
     let permit = member.admit_root(head).await?;
+    refuse_during_move(permit.auth())?;
     let body = member.read_json(head, body).await?;
     let wanted = serde_json::from_slice::<RequestBody>(&body).ok();
     let index = wanted.and_then(|wanted| u64::try_from(whole_number(&wanted.index)?).ok());

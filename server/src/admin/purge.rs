@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tracing::info;
 
 use super::unavailable;
+use crate::auth::moving::refuse_during_move;
 use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
@@ -84,6 +85,8 @@ pub(crate) async fn serve(
     node.catch_up().await.map_err(unavailable)?;
     // Catching up may have enabled authentication or revoked the role.
     let permit = member.admit_root(head).await?;
+    // etcd would keep the purged values.
+    refuse_during_move(permit.auth())?;
     node.v3_ready().await.map_err(rejected)?;
     let current = node.v3_header().revision;
     // A bad request must not raise the cluster format, which is irreversible.

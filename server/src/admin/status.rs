@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::replica::Impairment;
+use quorate_core::store::v3::MoveRole;
 use quorate_runtime::{Diagnostics, View};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -161,6 +162,8 @@ pub struct MemberStatus {
     /// Not in `stuck_clients`, where 0.5.0 would take them for refused certificates.
     pub(crate) denied_clients: Vec<StuckClient>,
     pub(crate) on_tmpfs: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) move_role: Option<MoveRole>,
     /// If history is very short: the most seconds that it covers, and the limit that it is nearest.
     pub(crate) short_history: Option<(u64, String)>,
     /// The IDs of all members as of the last entry in its log.
@@ -337,6 +340,7 @@ pub(super) async fn describe(
         certificates_to_renew: inputs.client_tls.certificates_to_renew(now),
         denied_clients: inputs.denied.report(now),
         on_tmpfs: inputs.is_on_tmpfs,
+        move_role: member.node.auth().move_state().map(|it| it.role),
         short_history: inputs
             .history_span
             .if_short(now, view)

@@ -46,6 +46,11 @@ pub(crate) enum AuthError {
     PermissionDenied,
     #[error("etcdserver: revision of auth store is old")]
     Outdated,
+    #[error(
+        "etcdserver: this cluster is a copy of etcd, and takes writes after `quoratectl move \
+         switch quorate`, and imports after `move finish`"
+    )]
+    Moving,
 }
 
 impl Caller {
@@ -211,6 +216,7 @@ impl From<Denial> for AuthError {
             Denial::Anonymous => Self::Anonymous,
             Denial::InvalidCredentials => Self::InvalidToken,
             Denial::Outdated => Self::Outdated,
+            Denial::Moving => Self::Moving,
             Denial::Forbidden | _ => Self::PermissionDenied,
         }
     }
@@ -223,6 +229,7 @@ impl From<AuthError> for Denial {
             AuthError::InvalidToken => Self::InvalidCredentials,
             AuthError::PermissionDenied => Self::Forbidden,
             AuthError::Outdated => Self::Outdated,
+            AuthError::Moving => Self::Moving,
         }
     }
 }
@@ -233,6 +240,7 @@ impl From<AuthError> for Status {
             AuthError::Anonymous | AuthError::Outdated => Code::InvalidArgument,
             AuthError::InvalidToken => Code::Unauthenticated,
             AuthError::PermissionDenied => Code::PermissionDenied,
+            AuthError::Moving => Code::FailedPrecondition,
         };
         Self::new(code, error.to_string())
     }

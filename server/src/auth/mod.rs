@@ -5,6 +5,7 @@ pub(crate) mod caller;
 pub(crate) mod driver;
 pub(crate) mod guests;
 pub(crate) mod jwt;
+pub(crate) mod moving;
 pub(crate) mod outage;
 pub(crate) mod owner;
 pub mod passwords;

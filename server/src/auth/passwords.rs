@@ -53,7 +53,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const PENALTY_FACTOR: u32 = 9;
 
 /// The accepted costs (log2 of the rounds) of imported bcrypt hashes. Higher ones are too slow.
-const BCRYPT_COSTS: RangeInclusive<u32> = 4..=12;
+#[doc(hidden)]
+pub const BCRYPT_COSTS: RangeInclusive<u32> = 4..=12;
 
 /// The most memory, in KiB, and the most passes that an imported Argon2 hash may use.
 const ARGON2_MAX: (u32, u32) = (64 << 10, 4);

@@ -63,21 +63,29 @@ const SECURITY_KEYWORDS: [&str; 8] = [
 ];
 
 pub(super) fn read(path: &Path, warnings: &mut Warnings) -> Result<Vec<Setting>, UsageError> {
+    read_each(path, warnings)?.into_iter().collect()
+}
+
+/// Like [`read`], with an error for each invalid setting.
+pub(super) fn read_each(
+    path: &Path,
+    warnings: &mut Warnings,
+) -> Result<Vec<Result<Setting, UsageError>>, UsageError> {
     let mut file = File { path, warnings };
     let root = file.parse()?;
     let mut settings = Vec::new();
     for (key, value) in file.keys(&root, "expected lines like `name: value`")? {
         if key == DISCOVERY_SECTION {
-            settings.extend(file.discovery_settings("", value)?);
+            settings.extend(file.discovery_settings("", value)?.into_iter().map(Ok));
             continue;
         }
         let Some(section) = SECTIONS.iter().find(|section| section.name == key) else {
-            settings.extend(file.setting(&key, None, value)?);
+            settings.extend(file.setting(&key, None, value).transpose());
             continue;
         };
         let expected = format!("{key}: expected keys like {} below it", section.example);
         for (key, value) in file.keys(value, &expected)? {
-            settings.extend(file.setting(&key, Some(section), value)?);
+            settings.extend(file.setting(&key, Some(section), value).transpose());
         }
     }
     Ok(settings)

@@ -60,7 +60,7 @@ pub(crate) fn unthrottled_quota(client_bytes: u64) -> u64 {
 }
 
 /// The live data that fits in `limit`, so that writes are refused before the process is killed.
-fn quota_within(limit: u64, client_bytes: u64) -> u64 {
+pub(super) fn quota_within(limit: u64, client_bytes: u64) -> u64 {
     let allocator_bytes = limit / 5;
     let working_bytes = (limit / 5).min(WORKING_BYTES_MAX);
     let usable = limit - allocator_bytes - working_bytes;
@@ -70,7 +70,7 @@ fn quota_within(limit: u64, client_bytes: u64) -> u64 {
     rest.max(limit / 8).min(QUOTA_MAX)
 }
 
-fn default_bytes(limit: Option<u64>) -> u64 {
+pub(super) fn default_bytes(limit: Option<u64>) -> u64 {
     limit.map_or(FALLBACK_BYTES, |limit| {
         (limit / 4).clamp(DEFAULT_BYTES_MIN, DEFAULT_BYTES_MAX)
     })

@@ -26,6 +26,8 @@ mod logs;
 pub(crate) mod memory;
 mod otel;
 mod proxy;
+#[doc(hidden)]
+pub mod review;
 mod settings;
 mod shared;
 mod sources;

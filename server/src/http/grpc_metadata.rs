@@ -17,6 +17,7 @@ pub(crate) struct Metadata<'a> {
     pub(crate) api_version: Option<&'a HeaderValue>,
     pub(crate) user_agent: Option<&'a HeaderValue>,
     pub(crate) expect: Option<&'a HeaderValue>,
+    pub(crate) move_epoch: Option<&'a HeaderValue>,
     /// Whether any header may ask for a failover class.
     pub(crate) may_name_failover: bool,
 }
@@ -34,6 +35,7 @@ impl<'a> Metadata<'a> {
                 "client-api-version" => &mut this.api_version,
                 "user-agent" => &mut this.user_agent,
                 "expect" => &mut this.expect,
+                quorate_client::headers::MOVE_EPOCH => &mut this.move_epoch,
                 name => {
                     this.may_name_failover |= matches!(name, "via" | "x-quorate-failover");
                     continue;

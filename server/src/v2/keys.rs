@@ -28,6 +28,7 @@ use crate::admission::{Limit, Record, Stopped, rules};
 use crate::auth::authorize::{self, Denied};
 use crate::auth::caller::certificate_name;
 use crate::auth::driver::{proposed, run_with};
+use crate::auth::moving::ONLY_V3;
 use crate::auth::revocation::WatchAccess;
 pub use crate::compat::app_handlers::serve_keys as serve;
 use crate::config::LocalReads;
@@ -210,6 +211,9 @@ async fn write(
     };
     let node = &member.node_for(&head.headers);
     let propose = |permit: Permit| async move {
+        if permit.auth().move_state().is_some() {
+            return Err(Error::new(Code::RootIsReadOnly, ONLY_V3));
+        }
         let command = permit.write(client.clone()?, operation.clone());
         let command = command.ok_or(Denied::Credentials)?;
         if permit.auth().rules().is_empty()

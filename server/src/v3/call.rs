@@ -51,6 +51,8 @@ pub(super) struct Call {
     pub(super) method: usize,
     /// Whether the client prefers an error to waiting for a leader.
     pub(super) requires_leader: bool,
+    /// The epoch of the move that has sent this call, if one has.
+    pub(super) move_epoch: Option<u64>,
     pub(super) expects_continue: bool,
     /// Whether authentication was on when the call began.
     pub(super) checks_credentials: bool,

@@ -175,6 +175,9 @@ async fn serve(
         owner::identify(&record, node, passwords, (&head, &metadata), Some(&caller));
     api.metrics.on_start(index, metadata.api_version);
     let requires_leader = metadata.has_leader.is_some_and(|it| it == "true");
+    let move_epoch = metadata
+        .move_epoch
+        .and_then(|it| it.to_str().ok()?.parse().ok());
     let failover = v3_failover(&head.headers, &metadata);
     // A stream that requires a leader has asked for an error rather than silence.
     let class = if requires_leader && !is_unary {
@@ -192,6 +195,7 @@ async fn serve(
         format,
         method: index,
         requires_leader,
+        move_epoch,
         checks_credentials,
         stale_age_ms: OnceLock::new(),
     }));

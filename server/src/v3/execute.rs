@@ -59,7 +59,10 @@ pub(super) async fn execute_charged(
         let submission = call.node.v3_reserving(reader, attempt, admitted);
         Either::Left(submission.inspect(move |_| drop(turn)))
     };
-    let need = Need::Call(&request);
+    let need = match call.move_epoch {
+        Some(epoch) if request.is_write() => Need::Replay(epoch),
+        Some(_) | None => Need::Call(&request),
+    };
     let result = driver::run(&call.node, &call.caller, need, submit, completion).await?;
     if matches!(result, Err(V3Error::Request(_))) && lacks_leader() {
         call.record.connection().on_no_leader();

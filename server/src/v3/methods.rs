@@ -14,7 +14,7 @@ use tonic::{Result, Status};
 use super::call::{Call, Encoded, Messages, Unary};
 use super::services::auth::{self, roles, users};
 use super::services::{
-    cluster, election, health, import, kv, lease, lock, maintenance, range_stream, watch,
+    cluster, election, health, import, kv, lease, lock, maintenance, moving, range_stream, watch,
 };
 use crate::admission::ChargeKind;
 use crate::telemetry::security::Kind::{self, Admin, Login, Read, Write};
@@ -206,6 +206,9 @@ pub(super) static METHODS: &[Method] = &[
     method!("/grpc.health.v1.Health/Watch", [], Read | LOCAL | UNTIMED | PROBE | LASTING,
         server_stream!(health::watch)),
     method!("/quoratepb.Migration/Import", [], Write | UNTIMED, unary!(import::import)),
+    method!("/quoratepb.Migration/Move", ["migration/move"], Write | UNTIMED | SHORT,
+        unary!(moving::change)),
+    method!("/quoratepb.Migration/Replay", [], Write | KV | UNTIMED, unary!(moving::replay)),
 ];
 
 /// The descriptors of [`METHODS`], in the same order. Only the gateway needs them.

@@ -69,6 +69,8 @@ metrics! {
         events: Counter => "etcd_debugging_mvcc_events", "v3 events sent";
         watch_streams: Gauge => "etcd_debugging_mvcc_watch_stream_total", "Open v3 watch streams";
         watches: Gauge => "etcd_debugging_mvcc_watcher_total", "Open v3 watches";
+        contenders: Gauge => "quorate_lock_contenders",
+            "Lock and Campaign calls that wait, or that were canceled and are deleting their keys";
         /// In the order of the method table.
         methods: Vec<MethodMetrics>;
     }

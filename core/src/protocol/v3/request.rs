@@ -80,6 +80,10 @@ pub enum Request {
     /// copies of them. It needs cluster format 4.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Purge(i64),
+    /// Changes the state of a move, or ends it with `None`. If that resumes expiry, every lease
+    /// starts again. A cluster without a move refuses it.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Move(Option<super::MoveState>),
 }
 
 /// An operation on keys, alone or inside a transaction.

@@ -39,6 +39,7 @@ impl Request {
             Self::TimeToLive { .. } | Self::Leases | Self::HashKv(_) => false,
             Self::Compact(_)
             | Self::Purge(_)
+            | Self::Move(_)
             | Self::Grant { .. }
             | Self::Revoke(_)
             | Self::KeepAlive(_)
@@ -150,6 +151,7 @@ impl Request {
             }
             Self::Compact(_)
             | Self::Purge(_)
+            | Self::Move(_)
             | Self::Grant { .. }
             | Self::Revoke(_)
             | Self::KeepAlive(_)

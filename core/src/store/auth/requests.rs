@@ -22,6 +22,7 @@ impl Permissions<'_> {
             | Request::Leases => true,
             Request::Compact(_)
             | Request::Purge(_)
+            | Request::Move(_)
             | Request::Renew(_)
             | Request::HashKv(_)
             | Request::Import { .. } => self.is_root(),

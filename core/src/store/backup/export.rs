@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 
 use super::{Node, Record};
 use crate::store::SystemTable;
+use crate::store::auth::MOVE_ROW;
 use crate::store::key::{Key, Origin};
 use crate::store::keyspace::NodeRef;
 use crate::store::v3::{KeyRange, KeyValue};
@@ -156,6 +157,8 @@ impl Auth {
             if let (RowKey::Key(full_name), Row::Key(content)) = row
                 && let Some(name) = full_name.strip_prefix(SystemTable::Auth.prefix())
                 && name != TOKEN_SECRET
+                // A move belongs to one cluster.
+                && name != MOVE_ROW
             {
                 records.push(Record::AuthRow(Value::new(name), content.value));
             }

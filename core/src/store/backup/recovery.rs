@@ -9,6 +9,7 @@ use alloc::sync::Arc;
 use super::Record;
 use crate::encoding;
 use crate::ids::Index;
+use crate::protocol::v3::Request;
 use crate::protocol::{Entry, Payload};
 use crate::store::tracker::ChangeTracker;
 use crate::store::{Auth, AuthEdit, Operation, Store};
@@ -72,10 +73,16 @@ impl Auth {
             // As when it is applied, a change counts only if it was authorized (`admitted`) under
             // the current version of the users and roles.
             if let Payload::Command(command) = &entry.payload
-                && let Operation::Authorize(edits) = &command.operation
                 && command.admitted.is_none_or(|at| at == auth.changed())
             {
-                auth.change(&mut ChangeTracker::default(), edits, entry.id.index);
+                if let Operation::Authorize(edits) = &command.operation {
+                    auth.change(&mut ChangeTracker::default(), edits, entry.id.index);
+                } else if let Operation::V3(call) = &command.operation
+                    && let Request::Move(state) = call.request
+                    && auth.move_state().is_some()
+                {
+                    auth.set_move_state(&mut ChangeTracker::default(), state, entry.id.index);
+                }
             }
         }
         auth

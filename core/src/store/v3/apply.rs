@@ -16,7 +16,7 @@ use super::outcome::{Outcome, Part};
 use super::plan::{PlannedOp, Planner};
 use super::purge::Purging;
 use super::source::Source;
-use super::{Call, Delete, Error, Op, OpResult, Reply, Request};
+use super::{Call, Delete, Error, MoveState, Op, OpResult, Reply, Request};
 use crate::ids::{LogId, V2Index, V3Revision};
 use crate::protocol::v3::ensure;
 use crate::protocol::{Entry, Payload};
@@ -53,7 +53,7 @@ struct Write {
     planner: Planner,
     plan: Option<Vec<PlannedOp>>,
     parts: Vec<Part>,
-    /// The number of finished operations, or of imported keys.
+    /// The number of finished operations, imported keys or restarted leases.
     done: usize,
     /// The results of the keepalives in a batch so far.
     renewed: Vec<Result<i64, Error>>,
@@ -161,6 +161,10 @@ impl Store {
 
     /// Runs or continues an expiry entry, and returns whether it is complete.
     fn run_expiry(&mut self, until: ClusterTime, limit: u32, mut budget: usize) -> bool {
+        if self.auth.suspends_expiry() {
+            // The leader proposed this entry before it applied the suspension.
+            return true;
+        }
         let mut expired = match self.v3.progress.expired {
             Some(expired) => expired,
             None => self.remove_due(until, limit),
@@ -282,6 +286,17 @@ impl Store {
                 if !self.run_purge(&mut write.purge, revision, budget)? {
                     return Ok(None);
                 }
+                Reply::Done
+            }
+            Request::Move(state) => {
+                ensure(self.auth.move_state().is_some(), Error::NotCapable)?;
+                let resumes_expiry =
+                    self.auth.suspends_expiry() && !state.is_some_and(MoveState::suspends_expiry);
+                // Their holders may have renewed the leases in etcd a moment ago.
+                if resumes_expiry && !self.restart_leases(&mut write.done, budget) {
+                    return Ok(None);
+                }
+                (self.auth).set_move_state(&mut self.tracker, state, self.applied.index);
                 Reply::Done
             }
             Request::Grant { id, ttl } => self.grant_lease(id, ttl)?,

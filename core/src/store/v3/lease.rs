@@ -229,6 +229,19 @@ impl Store {
         Ok(lease.map_or(0, |lease| self.start_lease(id, lease.ttl)))
     }
 
+    /// Restarts up to `budget` leases after the first `done`. Returns whether none is left.
+    pub(super) fn restart_leases(&mut self, done: &mut usize, budget: usize) -> bool {
+        for _ in 0..budget {
+            let Some(&(id, lease)) = self.keyspace.leases.rows.nth(*done) else {
+                return true;
+            };
+            self.work.add(work::ROW);
+            self.start_lease(id, lease.ttl);
+            *done += 1;
+        }
+        false
+    }
+
     fn start_lease(&mut self, id: i64, ttl: i64) -> i64 {
         let lease = SharedLease::starting(ttl, self.clock);
         self.keyspace

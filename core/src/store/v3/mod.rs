@@ -40,8 +40,9 @@ pub use outcome::Outcome;
 pub use purge::Purge;
 
 pub use crate::protocol::v3::{
-    Call, Compare, DEPTH_MAX, Delete, Error, KEY_BYTES_MAX, KeyRange, KeyValue, Op, OpResult, Put,
-    Range, Relation, Reply, Request, SortBy, TTL_MAX, Target, Txn, Watch,
+    Call, Compare, DEPTH_MAX, Delete, Error, KEY_BYTES_MAX, KeyRange, KeyValue, MoveRole,
+    MoveState, Op, OpResult, Put, Range, Relation, Reply, Request, SortBy, TTL_MAX, Target, Txn,
+    Watch,
 };
 
 use super::{Row, RowKey, Store, reserved};

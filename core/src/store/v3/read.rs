@@ -87,6 +87,7 @@ impl Store {
             Request::Kv(_)
             | Request::Compact(_)
             | Request::Purge(_)
+            | Request::Move(_)
             | Request::Grant { .. }
             | Request::Revoke(_)
             | Request::KeepAlive(_)

@@ -6,6 +6,7 @@
 //! | `wal`, `proto`, `replay` | Decode the log, and pass its entries to the stores |
 //! | `snapshot`, `store`, `members`, `v2_records` | The v2 store, which also lists the members |
 //! | `schema`, `v3_store`, `accounts`, `v3_apply`, `v3_auth` | The v3 store |
+//! | `history`, `inventory` | Read the changes and the totals of a snapshot, for a move |
 //! | `kv_hash` | Hash the v3 keys as etcd does |
 //! | `merge` | Combine both stores into the records of a backup |
 //! | `encode`, `extras` | Write a snapshot, with a bucket for what etcd lacks |
@@ -14,6 +15,8 @@ mod accounts;
 mod directory;
 mod encode;
 mod extras;
+mod history;
+mod inventory;
 mod kv_hash;
 mod members;
 mod merge;
@@ -35,11 +38,13 @@ pub use directory::{
     last_transaction, main_file, read, read_data_dir,
 };
 pub use encode::{encode, limitations};
+pub use history::History;
+pub use inventory::Inventory;
 pub use kv_hash::KvHash;
 pub use members::Peer;
 pub use replay::{replay, replay_v3};
 pub use snapshot::Snapshot;
-pub use snapshot_file::SnapshotFile;
+pub use snapshot_file::{MoveStart, SnapshotFile};
 pub use v2_records::Import;
 pub use v3_store::{Storage, Totals, V3Summary};
 pub use wal::Log;

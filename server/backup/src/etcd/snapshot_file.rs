@@ -4,6 +4,7 @@ use std::io::{self, Read as _, SeekFrom};
 
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
+use super::history::History;
 use super::merge::merge;
 use super::v3_store::{Storage, Totals, V3Store};
 use crate::bolt;
@@ -28,6 +29,16 @@ pub struct SnapshotFile {
     pub totals: Totals,
 }
 
+/// The revision of a snapshot at which a move starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MoveStart {
+    /// That of the last compaction, so that the copy gets all history that etcd has.
+    Compacted,
+    /// The last one.
+    Latest,
+}
+
 impl SnapshotFile {
     /// Whether a file that begins with `start` has this format.
     #[must_use]
@@ -39,9 +50,27 @@ impl SnapshotFile {
     /// the caller supplies the Unix time `taken_at`. Fails if the file is truncated or corrupt, has
     /// no checksum although it `needs_checksum`, or exceeds quorate's limits.
     pub fn open(
+        file: impl Storage + 'static,
+        taken_at: i64,
+        needs_checksum: bool,
+    ) -> Result<Self, String> {
+        Self::read(file, taken_at, needs_checksum, None)
+    }
+
+    /// Like [`Self::open`], for the state from which a move replays etcd's writes.
+    pub fn open_for_move(
+        file: impl Storage + 'static,
+        needs_checksum: bool,
+        start: MoveStart,
+    ) -> Result<Self, String> {
+        Self::read(file, 0, needs_checksum, Some(start))
+    }
+
+    fn read(
         mut file: impl Storage + 'static,
         taken_at: i64,
         needs_checksum: bool,
+        start: Option<MoveStart>,
     ) -> Result<Self, String> {
         let bytes = file.seek(SeekFrom::End(0)).map_err(|it| it.to_string())?;
         let trailer = bytes % BLOCK_BYTES;
@@ -62,7 +91,10 @@ impl SnapshotFile {
         if trailer != 0 && computed != stored {
             return Err("the snapshot is corrupt (checksum mismatch); use another copy".to_owned());
         }
-        let store = V3Store::load(file).map_err(|it| it.to_string())?;
+        let store = match start {
+            Some(start) => load_for_move(file, start)?,
+            None => V3Store::load(file).map_err(|it| it.to_string())?,
+        };
         // A snapshot has no v2 store and no cluster ID. `merge` fills in the index and the keys.
         let header = Header {
             cluster_id: 0,
@@ -78,6 +110,23 @@ impl SnapshotFile {
             bytes,
         })
     }
+}
+
+fn load_for_move(file: impl Storage + 'static, start: MoveStart) -> Result<V3Store, String> {
+    let mut history = History::new(file);
+    let last = match start {
+        MoveStart::Compacted => history.floor()?,
+        MoveStart::Latest => i64::MAX,
+    };
+    let mut store =
+        V3Store::load_through(history.into_file(), last).map_err(|it| it.to_string())?;
+    // The copy must equal what etcd serves, even if that once came from quorate.
+    store.extras.clear();
+    // A snapshot has only the current leases. The keys of one that has ended since keep its ID
+    // until their deletion is replayed. Its TTL does not matter, because a copy expires nothing.
+    let ended = Vec::from_iter(store.missing_leases().map(|id| (id, 1)));
+    store.leases.extend(ended);
+    Ok(store)
 }
 
 /// The SHA-256 of the first `length` bytes, and the bytes after them.

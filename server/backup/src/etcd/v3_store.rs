@@ -157,6 +157,11 @@ impl Default for V3Store {
 
 impl V3Store {
     pub(super) fn load(file: impl Storage + 'static) -> Result<Self, LoadError> {
+        Self::load_through(file, i64::MAX)
+    }
+
+    /// Leaves out the changes to keys after the revision `last`.
+    pub(super) fn load_through(file: impl Storage + 'static, last: i64) -> Result<Self, LoadError> {
         let (mut database, mut store) = (Database::open(file)?, Self::default());
         let mut totals = Totals {
             bytes: database.size(),
@@ -175,7 +180,7 @@ impl V3Store {
                 totals.entries += 1;
                 totals.hash = crc32c::crc32c_append(totals.hash, item.key);
                 totals.hash = crc32c::crc32c_append(totals.hash, item.value);
-                store.load_item(&name, &item).map_err(|error| {
+                store.load_item(&name, &item, last).map_err(|error| {
                     let key = item.key.escape_ascii().to_string();
                     format!("cannot use the entry \"{key:.80}\" of the bucket {name}: {error}")
                 })
@@ -198,10 +203,15 @@ impl V3Store {
         Ok(store)
     }
 
-    fn load_item(&mut self, bucket: &str, item: &Item<'_>) -> Result<(), Box<dyn Error>> {
+    fn load_item(
+        &mut self,
+        bucket: &str,
+        item: &Item<'_>,
+        last: i64,
+    ) -> Result<(), Box<dyn Error>> {
         let value = item.value;
         match (bucket, item.key) {
-            (schema::KEYS, _) => self.load_change(item)?,
+            (schema::KEYS, _) => self.load_change(item, last)?,
             (schema::LEASES, _) => {
                 let Lease { id, ttl } = Lease::decode(value)?;
                 self.leases.insert(id, ttl);
@@ -236,8 +246,11 @@ impl V3Store {
         Ok(())
     }
 
-    fn load_change(&mut self, item: &Item<'_>) -> Result<(), Box<dyn Error>> {
+    fn load_change(&mut self, item: &Item<'_>, last: i64) -> Result<(), Box<dyn Error>> {
         let (revision, is_deletion) = schema::parse_revision(item.key).ok_or("not a revision")?;
+        if revision > last {
+            return Ok(());
+        }
         let meta = KeyMeta::decode(item.value)?;
         self.revision = self.revision.max(revision);
         // An entry without a key only raises the revision, as after `--bump-revision`.
@@ -299,6 +312,12 @@ impl V3Store {
     pub(super) fn keys_of(&self, lease: i64) -> impl Iterator<Item = &Value> {
         let tail = self.attached.range((lease, Value::default())..);
         tail.map_while(move |(id, name)| (*id == lease).then_some(name))
+    }
+
+    /// The lease of each key whose lease does not exist.
+    pub(super) fn missing_leases(&self) -> impl Iterator<Item = i64> {
+        let ids = self.attached.iter().map(|(id, _)| *id);
+        ids.filter(|id| !self.leases.contains_key(id))
     }
 
     pub(super) fn is_unused(&self) -> bool {

@@ -61,6 +61,8 @@ pub enum ErrorKind {
     Compacted,
     /// The request exceeds `--max-request-bytes`.
     TooLarge,
+    /// The transaction exceeds `--max-txn-ops`.
+    TooManyOps,
     /// The request is invalid in another way.
     Invalid,
     /// Any other error, which a retry does not cure.
@@ -92,6 +94,8 @@ impl ErrorKind {
             ("lease already exists", ErrorKind::LeaseExists),
             ("revision has been compacted", ErrorKind::Compacted),
             ("request is too large", ErrorKind::TooLarge),
+            ("received message larger than max", ErrorKind::TooLarge),
+            ("too many operations in txn", ErrorKind::TooManyOps),
         ];
         if let Some(&(_, kind)) = TEXTS.iter().find(|(known, _)| text.contains(known)) {
             return kind;
@@ -138,7 +142,7 @@ impl ErrorKind {
 
     /// Whether every member would refuse this request or its credentials.
     pub const fn is_rejection(self) -> bool {
-        self.is_denial() || matches!(self, Self::TooLarge | Self::Invalid)
+        self.is_denial() || matches!(self, Self::TooLarge | Self::TooManyOps | Self::Invalid)
     }
 }
 

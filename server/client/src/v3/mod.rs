@@ -31,7 +31,7 @@ pub use watch::Watch;
 
 use crate::backoff::Backoff;
 use crate::grpc::GrpcClient;
-use crate::headers::CONFIRMS_SAVE;
+use crate::headers::{CONFIRMS_SAVE, MOVE_EPOCH};
 use crate::pin::FRESH_FOR;
 use crate::tls_fault::TlsFault;
 
@@ -372,6 +372,9 @@ impl Client {
         mut grpc: GrpcClient,
         kind: Kind,
     ) -> Result<GrpcClient, CallError> {
+        if let Some(epoch) = &self.settings.move_epoch {
+            grpc = grpc.with_metadata(MOVE_EPOCH, &epoch.load(Ordering::Relaxed).to_string())?;
+        }
         if let Some(token) = &self.settings.token {
             grpc = grpc.with_metadata("token", token)?;
         }

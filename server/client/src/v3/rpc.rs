@@ -107,6 +107,8 @@ method!("/etcdserverpb.Cluster/MemberList", MemberListRequest -> MemberListRespo
     if it.linearizable { Kind::Repeatable } else { Kind::Local }
 });
 method!("/quoratepb.Migration/Import", ImportRequest -> ImportResponse, |_| Kind::Write);
+method!("/quoratepb.Migration/Move", MoveRequest -> MoveResponse, |_| Kind::Repeatable);
+method!("/quoratepb.Migration/Replay", ReplayRequest -> ReplayResponse, |_| Kind::Write);
 
 /// A put. The lease 0 is none.
 pub fn put_request(key: Bytes, value: Bytes, lease: i64) -> pb::PutRequest {

@@ -1,6 +1,8 @@
 //! How a v3 client connects and logs in.
 
 use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use super::{CallError, ErrorKind};
@@ -19,6 +21,8 @@ pub struct Settings {
     pub logins: Vec<Login>,
     /// A token that replaces the login.
     pub token: Option<String>,
+    /// The epoch of a move. A session sends the value that this had when it was opened.
+    pub move_epoch: Option<Arc<AtomicU64>>,
     /// Whether a denied call is sent once more after a new login, because authentication may have
     /// been enabled since the last one.
     pub logs_in_when_denied: bool,
@@ -52,6 +56,7 @@ impl Settings {
             total_timeout,
             logins: Vec::new(),
             token: None,
+            move_epoch: None,
             logs_in_when_denied: false,
             pin: None,
             outage_timeout: None,

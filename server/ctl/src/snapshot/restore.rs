@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,6 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use quorate::config::{self, Invocation};
 use quorate_backup::archive::Point;
+use quorate_backup::etcd::{MoveStart, SnapshotFile};
 use quorate_backup::format::Contents;
 use quorate_core::store::backup::{Record, safe_index};
 use quorate_runtime::RestoreOptions;
@@ -73,6 +74,12 @@ pub(crate) struct Restore {
     /// Raise the index by exactly this much [default: beyond any index issued since the backup]
     #[arg(long, value_name = "N")]
     bump_revision: Option<u64>,
+    /// Restore an etcd snapshot as the copy for `move run`, at the revision of etcd's last
+    /// compaction, or at the latest one
+    #[arg(long, value_name = "START", value_parser = ["compacted", "latest"])]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "compacted")]
+    #[arg(conflicts_with_all = ["from", "bump_revision"])]
+    for_move: Option<String>,
     /// Accepted for compatibility; a restored cluster never has older history
     #[arg(long)]
     mark_compacted: bool,
@@ -122,6 +129,7 @@ impl Restore {
         let header = contents.header;
         let index = match self.bump_revision {
             Some(bump) => header.index.saturating_add(bump),
+            None if self.for_move.is_some() => header.index,
             None => {
                 let taken_at = Duration::from_secs(header.taken_at.try_into().unwrap_or(0));
                 safe_index(
@@ -156,7 +164,14 @@ impl Restore {
             output::json(&json!({ "dataDir": data_dir, "keys": keys, "index": index }));
         } else {
             let keys = output::counted(keys, "key");
-            outln!("Restored {keys} to {data_dir}; the index continues above {index}");
+            if self.for_move.is_some() {
+                outln!(
+                    "Restored {keys} to {data_dir}, as a read-only copy of etcd at revision \
+                     {index}; `quoratectl move run` replays the rest"
+                );
+            } else {
+                outln!("Restored {keys} to {data_dir}; the index continues above {index}");
+            }
             if let Some(Configuration { members, .. }) = configuration
                 && members.len() > 1
             {
@@ -191,6 +206,11 @@ impl Restore {
                 path.display()
             )));
         }
+        match self.for_move.as_deref() {
+            Some("latest") => return self.read_for_move(path, MoveStart::Latest),
+            Some(_) => return self.read_for_move(path, MoveStart::Compacted),
+            None => {}
+        }
         let mut reader = match Input::open(path, !self.skip_hash_check)? {
             Input::Etcd(snapshot) => return Ok((snapshot.contents, snapshot.checksum)),
             Input::Backup(reader) => reader,
@@ -203,6 +223,22 @@ impl Restore {
             None => Some(Err("the file was replaced during the restore".to_owned())),
         });
         Ok((Contents::new(header, records), checksum))
+    }
+
+    fn read_for_move(&self, path: &Path, start: MoveStart) -> Result<(Contents, String)> {
+        let mut file = BufReader::new(File::open(path).map_err(in_file(path))?);
+        if !SnapshotFile::is_start(file.fill_buf().map_err(in_file(path))?) {
+            return Err(in_file(path)("--for-move needs a snapshot of etcd"));
+        }
+        let snapshot = SnapshotFile::open_for_move(file.into_inner(), !self.skip_hash_check, start);
+        let SnapshotFile {
+            contents, checksum, ..
+        } = snapshot.map_err(in_file(path))?;
+        output::warn_all(&contents.warnings);
+        // Members form a cluster only if their checksums are equal, and so must their states be.
+        let checksum = format!("{checksum}+move@{}", contents.header.index);
+        let records = contents.records.chain([Ok(Record::for_move())]);
+        Ok((Contents::new(contents.header, records), checksum))
     }
 
     fn members(&self) -> Result<Option<BTreeMap<String, Vec<String>>>> {

@@ -14,3 +14,81 @@ pub struct ImportResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
 }
+/// Reads the state of a move, or changes it and raises its epoch.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveRequest {
+    #[prost(enumeration = "MoveRole", tag = "1")]
+    pub role: i32,
+    #[prost(uint64, tag = "2")]
+    pub owner: u64,
+    /// Nothing changes unless this is the current epoch. FINISHED needs none.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+}
+/// The state after the request.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    #[prost(enumeration = "MoveRole", tag = "2")]
+    pub role: i32,
+    #[prost(uint64, tag = "3")]
+    pub owner: u64,
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+    /// The users whose passwords were set in quorate, with a hash that etcd cannot verify.
+    #[prost(string, repeated, tag = "5")]
+    pub own_passwords: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Submits transactions together, normally in this order. Each is applied on its own.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplayRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub txns: ::prost::alloc::vec::Vec<super::etcdserverpb::TxnRequest>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplayResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// The revision after each transaction, or 0 if its comparisons failed.
+    #[prost(int64, repeated, tag = "2")]
+    pub revisions: ::prost::alloc::vec::Vec<i64>,
+}
+/// The part of a cluster in a move from etcd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MoveRole {
+    /// In a request, keeps the state as it is.
+    Unchanged = 0,
+    Copy = 1,
+    Handover = 2,
+    Primary = 3,
+    /// The move has finished, or the cluster was not restored for one.
+    Finished = 4,
+}
+impl MoveRole {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unchanged => "UNCHANGED",
+            Self::Copy => "COPY",
+            Self::Handover => "HANDOVER",
+            Self::Primary => "PRIMARY",
+            Self::Finished => "FINISHED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "UNCHANGED" => Some(Self::Unchanged),
+            "COPY" => Some(Self::Copy),
+            "HANDOVER" => Some(Self::Handover),
+            "PRIMARY" => Some(Self::Primary),
+            "FINISHED" => Some(Self::Finished),
+            _ => None,
+        }
+    }
+}

@@ -1,11 +1,14 @@
 //! Notes on a deployment that works now, but would make a later failure worse.
 
+use quorate_core::store::v3::MoveRole;
+
 use super::finding::Note;
 use super::survey::{Member, Survey};
 
 pub(super) fn notes(survey: &Survey) -> Vec<Note> {
     let mut notes = Vec::from_iter(tmpfs(survey));
     notes.extend(short_history(survey));
+    notes.extend(unfinished_move(survey));
     notes.extend(
         survey
             .reports
@@ -33,6 +36,18 @@ fn short_history(survey: &Survey) -> Option<Note> {
          over, and `undo` comes too late; changes were dropped by a purge or {limit}"
     );
     Some(Note::new("history", message))
+}
+
+fn unfinished_move(survey: &Survey) -> Option<Note> {
+    let (_, newest) = survey.running().max_by_key(|(_, status)| status.applied)?;
+    let effect = match newest.move_role? {
+        MoveRole::Copy => "it is the copy, so it refuses clients' writes, and no lease expires",
+        MoveRole::Handover => "no lease expires",
+        MoveRole::Primary | _ => "it refuses v2 writes, imports and purges",
+    };
+    let message =
+        format!("this cluster is in a move from etcd: {effect}; see `quoratectl move status`");
+    Some(Note::new("move", message))
 }
 
 fn blocked_tcp(survey: &Survey, target: &Member) -> Option<Note> {

@@ -32,7 +32,7 @@ use std::cmp::Reverse;
 
 pub use finding::{Advice, Finding, Fix, Note, Remedy, Severity};
 pub use recovery::{Archive, Lag, RestoreTest, Timeline};
-pub use series::samples;
+pub use series::{label, samples, series};
 pub use settings::advertised_urls;
 pub use signals::alert_rules;
 pub(crate) use signals::counters;

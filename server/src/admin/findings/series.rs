@@ -97,7 +97,8 @@ fn named<'a>(
 }
 
 /// The value of a label, which is empty if the series lacks it.
-pub(super) fn label<'a>(labels: &'a str, name: &str) -> &'a str {
+#[must_use]
+pub fn label<'a>(labels: &'a str, name: &str) -> &'a str {
     let mut pairs = labels.trim_matches(['{', '}']).split("\",");
     let value = pairs.find_map(|it| it.strip_prefix(name)?.strip_prefix("=\""));
     value.unwrap_or_default().trim_end_matches('"')
@@ -106,6 +107,12 @@ pub(super) fn label<'a>(labels: &'a str, name: &str) -> &'a str {
 /// The samples of a metric of integers, each with the value of its first label.
 pub fn samples<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
     increases(metrics, "", name)
+}
+
+/// The samples of a metric of integers, each with all its labels.
+#[expect(clippy::cast_possible_truncation, reason = "the values are integers")]
+pub fn series<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+    named(metrics, "", name).map(|(labels, value)| (labels, value as u64))
 }
 
 /// Like [`samples`], less their values in `earlier`.

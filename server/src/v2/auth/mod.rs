@@ -18,6 +18,7 @@ use serde_json::Value;
 use super::json;
 use super::members::with_cluster_id;
 use crate::auth::driver::proposed;
+use crate::auth::moving::refuse_during_move;
 use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX};
 pub use crate::compat::app_handlers::serve_auth as serve;
@@ -160,7 +161,7 @@ async fn serve_change(
     let turn = member.node.auth_turn().await;
     let _turn = turn.map_err(|error| Failure::busy(format!("quorate: {error}")))?;
     let propose = |permit: Permit| {
-        let change = decide(permit.auth());
+        let change = refuse_during_move(permit.auth()).and_then(|()| decide(permit.auth()));
         async move {
             let change = change?;
             let result = member

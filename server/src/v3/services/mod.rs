@@ -9,6 +9,7 @@ pub(super) mod kv;
 pub(super) mod lease;
 pub(super) mod lock;
 pub(super) mod maintenance;
+pub(super) mod moving;
 pub(super) mod range_stream;
 pub(super) mod waiters;
 pub(super) mod watch;

@@ -30,10 +30,12 @@ pub(crate) async fn acquire(
     let contender = Contender::new(Queue::new(name), lease, value, StreamLimits::default());
     let (mut sender, receiver) = oneshot::channel();
     let (call, name) = (call.clone(), Bytes::copy_from_slice(name));
+    call.api.metrics.contenders.inc();
     // The task outlives a canceled call, in order to delete its key.
     tokio::spawn(async move {
         let mut lease = None;
         let result = contend(&call, &name, contender, &mut lease, &mut sender).await;
+        call.api.metrics.contenders.dec();
         // Forget the queue's last contender, unless another has joined after this one.
         let mut last = lock(&call.api.last_contenders);
         if last.get(&name) == lease.as_ref() {

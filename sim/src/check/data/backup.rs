@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use quorate_core::membership::{ClusterOptions, ClusterSecret};
 use quorate_core::raft::Entry;
 use quorate_core::replica::{Input, Output, ReplyBody};
-use quorate_core::store::backup::{self, RESTORED_AT, Record};
+use quorate_core::store::backup::{self, Record};
 use quorate_core::store::v3::Reply;
 use quorate_core::store::{Content, HistoryLost, Path, Snapshot, Store, Tree, When};
-use quorate_core::{
-    BootstrapRecord, ClusterTime, DiskId, HardState, Index, Instant, MemberIdentity, Policy,
-    RecoveredState, Replica, RequestId, WriteSeq,
-};
+use quorate_core::{ClusterTime, Index, Instant, Replica, RequestId};
 
+use super::moving;
+use super::restored::start_restored;
 use crate::check::model::Found;
 use crate::check::{Checks, Verdict, Violation, ensure};
 use crate::make;
@@ -41,6 +39,7 @@ impl Checks {
         self.model
             .marks
             .add_if(store.key_count() > 0, CoverageMark::Restored);
+        moving::check(node_index, &store, &self.config)?;
         check_first_write(node_index, store, self)
     }
 
@@ -236,35 +235,10 @@ fn restore(node_index: usize, snapshot: Snapshot) -> Result<Store, Violation> {
     })
 }
 
-/// Runs a new cluster of one member on a restored store, with a disk that syncs at once.
+/// Runs a restored cluster, with a disk that syncs at once.
 fn check_first_write(node_index: usize, store: Store, checks: &Checks) -> Verdict {
-    let initial_member = MemberIdentity {
-        name: "restored".to_owned(),
-        peer_urls: vec!["http://restored:2380".to_owned()],
-        disk: DiskId(1),
-        key: [0; 32],
-    };
-    let bootstrap = BootstrapRecord::new("restored".to_owned(), vec![initial_member]);
-    let (index, revision) = (store.revision(), store.v3_revision());
-    let (node, _) = bootstrap.nodes().next().expect("it has a member");
-    let recovered = RecoveredState {
-        node,
-        birth: bootstrap,
-        hard_state: HardState {
-            term: RESTORED_AT.term,
-            vote: None,
-        },
-        store,
-        log_start: RESTORED_AT,
-        entries: Vec::new(),
-        persisted: WriteSeq::ZERO,
-        held: None,
-        seed: 0,
-    };
-    let (config, options) = (&checks.config, ClusterOptions::new(ClusterSecret([1; 32])));
-    let mut replica = Replica::with_cluster(config.clone(), recovered, options, Instant::default());
-    let now = Instant::default() + 2 * config.election_timeout;
-    replica.handle_input(now, Input::SetPolicy(Policy::production(config, 0)));
+    let (index, revision, config) = (store.revision(), store.v3_revision(), &checks.config);
+    let (mut replica, now) = start_restored(store, config);
     let content = Content::Value("yes".into());
     let operation = make::put(make::path("/restored"), content, When::Missing, None);
     let command = make::command(operation);

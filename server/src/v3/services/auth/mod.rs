@@ -173,6 +173,9 @@ async fn change(call: &Call, decide: &(dyn Fn(&Auth) -> Edits + Sync)) -> Ack {
     call.caller.authorize_root(&call.node).await?;
     let _turn = call.node.auth_turn().await.map_err(from_request)?;
     let propose = |permit: Permit| async move {
+        if !permit.auth().move_allows(call.move_epoch) {
+            return Err(AuthError::Moving.into());
+        }
         let edits = decide(permit.auth())?;
         if edits.iter().all(|edit| is_in_effect(permit.auth(), edit)) {
             return Ok(Ok(()));
