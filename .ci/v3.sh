@@ -258,7 +258,7 @@ gate_migration() {
 
 # with_old_and_new_etcd TEST ARGUMENT...: runs a test with etcd 3.4 and 3.5 at once.
 with_old_and_new_etcd() {
-    local test=(timeout 1800 "$interop/etcd/$1.py" "$quorate") older status=0
+    local test=(timeout 1800 "$interop/$1" "$quorate") older status=0
     "${test[@]}" "$tools/etcd-3.4/usr/bin/etcd" "${@:2}" &
     older=$!
     "${test[@]}" "$tools/etcd-sid/usr/bin/etcd" "${@:2}" || status=$?
@@ -267,26 +267,33 @@ with_old_and_new_etcd() {
 }
 
 gate_follow() {
+    local PATH=$PATH:/usr/sbin
     need_etcd_to_migrate
+    need haproxy haproxy
+    need_clientv3
     need_server
     isolate
-    with_old_and_new_etcd follow
+    with_old_and_new_etcd etcd/follow.py
+    with_old_and_new_etcd move/run
 }
 
 gate_permissions() {
     need_etcd_to_migrate
     need_server
     isolate
-    with_old_and_new_etcd permissions
+    with_old_and_new_etcd etcd/permissions.py
 }
 
 gate_kubernetes_migration() {
-    local PATH=$PATH
+    local PATH=$PATH:/usr/sbin
+    need haproxy haproxy
+    need_clientv3
     need_etcd_3_5
     need_kube_apiserver
     need_server
     isolate
     timeout 600 "$interop/kubernetes/migration.py" "$quorate" --short
+    timeout 600 "$interop/move/run" "$quorate" "$(command -v etcd)" --only ten_switches_fail_no_call
 }
 
 gate_continuous_backup() {
@@ -348,5 +355,5 @@ gate_v3_full() {
     done
     migrate --seeds 6
     swap --seeds 20
-    with_old_and_new_etcd permissions --seeds 20
+    with_old_and_new_etcd etcd/permissions.py --seeds 20
 }

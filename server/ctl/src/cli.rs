@@ -7,7 +7,7 @@ use crate::v2::{auth, health, keys, watch};
 use crate::v3_flags::V3Flags;
 use crate::{
     backup, bench, dev, doctor, du, export, history, import, limit, lock, member, member_events,
-    purge, rollout, setup, snapshot, top, tree, undo,
+    moving, purge, rollout, setup, snapshot, top, tree, undo,
 };
 
 /// Command-line client for quorate and etcd
@@ -84,6 +84,9 @@ pub(crate) enum Command {
     Export(export::Export),
     /// Import keys from a JSON file, a running etcd or etcd's data directory
     Import(Box<import::Import>),
+    /// Try quorate beside a running etcd, switch to it, and switch back
+    #[command(subcommand)]
+    Move(Box<moving::Command>),
     /// Measure throughput and latency, using temporary keys
     Bench(bench::Bench),
     /// Write the certificates and configuration of a new cluster with mutual TLS
@@ -107,7 +110,7 @@ fn with_late_flags(command: clap::Command) -> clap::Command {
         "snapshot" => command.mut_subcommand("convert", with_late_flags),
         "tree" | "history" | "undo" | "status" | "doctor" | "top" | "du" | "limit" | "purge"
         | "backup" | "export" | "import" | "bench" | "dev" | "convert" | "init" | "cert"
-        | "events" => {
+        | "events" | "move" => {
             // clap copies the value of a global flag up to `Options`.
             let flag = |id, long| Arg::new(id).long(long).global(true).hide(true);
             command.args([

@@ -118,13 +118,17 @@ impl Doctor {
     }
 }
 
-pub(crate) fn print(finding: &Finding) {
-    let label = match finding.severity {
+pub(crate) const fn label(severity: Severity) -> &'static str {
+    match severity {
         Severity::Ok => "ok",
         Severity::Unknown => "UNKNOWN",
         Severity::Warning => "WARN",
         Severity::Failure => "FAIL",
-    };
+    }
+}
+
+pub(crate) fn print(finding: &Finding) {
+    let label = label(finding.severity);
     outln!(
         "{label:4}  {}: {}",
         finding.check,

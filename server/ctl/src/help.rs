@@ -16,7 +16,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Access control commands", "init cert user role auth"),
     (
         "Backup and migration commands",
-        "snapshot backup import export make-mirror",
+        "snapshot backup move import export make-mirror",
     ),
     ("Browsing and history commands", "tree history undo purge"),
     (

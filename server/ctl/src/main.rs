@@ -43,6 +43,7 @@ mod error;
 mod event;
 mod export;
 mod file_kind;
+mod follower;
 mod go_flags;
 mod help;
 mod history;
@@ -52,6 +53,8 @@ mod limit;
 mod lock;
 mod member;
 mod member_events;
+mod metrics_listener;
+mod moving;
 mod options;
 mod output;
 mod output_flags;
@@ -122,6 +125,7 @@ impl Command {
             Self::Purge(command) => command.run(options).await,
             Self::Export(command) => command.run(options).await,
             Self::Import(command) => command.run(options).await,
+            Self::Move(command) => Box::pin(command.run(options)).await,
             Self::Bench(command) => command.run(options).await,
             Self::Init(command) => command.run(options),
             Self::Cert(command) => command.run(options),
@@ -202,6 +206,8 @@ async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
             if_failed: v3.connects_unlike(&options),
         });
         if let Some(urls) = options.implied_https().filter(|_| v3.is_none())
+            // A move does not use `--endpoints`.
+            && !matches!(command, Command::Move(_))
             && !client::Client::responds(&options).await
         {
             let given = options.endpoints.replace(urls);

@@ -1,26 +1,12 @@
-//! The metrics of `backup run`, and the listener that serves them.
+//! The metrics of `backup run`.
 
-use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response, StatusCode};
-use http_body_util::Full;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use quorate_backup::archive::writer::{Clock, Moment, Status};
-use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
-
-const CONNECTIONS_MAX: usize = 64;
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Metrics {
     clock: Clock,
@@ -45,7 +31,7 @@ impl Metrics {
         self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn registry(&self) -> Registry {
+    pub(super) fn registry(&self) -> Registry {
         let (status, now) = (*self.status(), self.clock.now());
         // After a restart, `status` has no times until this process has reached the cluster. So
         // that the gauges do not drop to 0 meanwhile, they use the time at which the existing
@@ -130,39 +116,6 @@ impl Metrics {
             registry.register(name, help, ConstCounter::new(value));
         }
         registry
-    }
-
-    fn respond(&self, path: &str) -> Response<Full<Bytes>> {
-        let mut response = Response::default();
-        if path != "/metrics" {
-            *response.status_mut() = StatusCode::NOT_FOUND;
-            return response;
-        }
-        let kind = HeaderValue::from_static(quorate_runtime::CONTENT_TYPE);
-        response.headers_mut().insert(CONTENT_TYPE, kind);
-        *response.body_mut() = quorate_runtime::encode_metrics(&self.registry()).into();
-        response
-    }
-
-    pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
-        let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-            let Ok((stream, _)) = listener.accept().await else {
-                sleep(Duration::from_millis(100)).await;
-                continue;
-            };
-            let metrics = Arc::clone(&self);
-            let service = service_fn(move |request: http::Request<_>| {
-                std::future::ready(Ok::<_, Infallible>(metrics.respond(request.uri().path())))
-            });
-            let connection = http1::Builder::new()
-                .keep_alive(false)
-                .serve_connection(TokioIo::new(stream), service);
-            tokio::spawn(async move {
-                let _ = timeout(CONNECTION_TIMEOUT, connection).await;
-                drop(slot);
-            });
-        }
     }
 }
 

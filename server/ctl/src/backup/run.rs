@@ -14,7 +14,7 @@ use quorate_client::parse_duration;
 use rustix::fs::Mode;
 use serde_json::json;
 use tokio::sync::Notify;
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::members::Members;
 use super::metrics::Metrics;
@@ -22,6 +22,7 @@ use crate::archive_flags::S3Options;
 use crate::client::Client;
 use crate::doubts::Doubts;
 use crate::error::{Error, Result};
+use crate::metrics_listener;
 use crate::options::Options;
 use crate::signals::Signals;
 use crate::timelines;
@@ -103,10 +104,8 @@ impl Run {
         tokio::spawn(job.members.0.clone().reload_tls());
         let metrics = Arc::new(Metrics::new(job.clock));
         if let Some(address) = self.listen_metrics {
-            let listener = quorate::net::listen(address)
-                .map_err(|it| Error::new(format!("cannot listen on {address}: {it}")))?;
-            info!(address = %listener.local_addr()?, "serving metrics");
-            tokio::spawn(Arc::clone(&metrics).serve(listener));
+            let metrics = Arc::clone(&metrics);
+            metrics_listener::start(address, Arc::new(move || metrics.registry()))?;
         }
         let publish_timeline =
             timelines::spawn_reporter(&job.archive, &job.members.0, &doubts.warnings);

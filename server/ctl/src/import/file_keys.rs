@@ -9,8 +9,8 @@ use quorate_proto as pb;
 use quorate_proto::request_op::Request;
 use tokio::time::Instant;
 
-use super::v3::name_keys;
 use crate::error::{Error, Result};
+use crate::follower::name_keys;
 use crate::output;
 
 /// Half of the default `--max-txn-ops`.

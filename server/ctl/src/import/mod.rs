@@ -33,6 +33,7 @@ use crate::client::Client;
 use crate::doubts;
 use crate::error::{Error, Result};
 use crate::file_kind;
+use crate::follower::name_keys;
 use crate::options::{Options, Selection};
 use crate::output::{self, errln, outln};
 use crate::policy::Policy;
@@ -180,7 +181,7 @@ impl Import {
         if !keys.is_empty() || pruned.is_some() {
             let client = options.v3_client().await?;
             let planned = key_plan.insert(KeyPlan::new(client, keys, pruned).await?);
-            self.check_conflicts(v3::name_keys(&planned.conflicts))?;
+            self.check_conflicts(name_keys(&planned.conflicts))?;
         }
         if self.dry_run {
             print_plan(&plan, key_plan.as_ref(), raise, options);

@@ -1,18 +1,18 @@
 //! The running etcd that `import --from` reads through v2, and the flags for connecting to it.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use http::Method;
 use quorate_backup::tree::{Entry, Tree};
-use quorate_client::{ClusterPin, etcd_index};
+use quorate_client::etcd_index;
 use quorate_core::store::{Path, hidden};
 
 use super::access::AccessCheck;
 use super::plan::Clock;
 use crate::client::{Client, Request};
 use crate::error::{Error, Result};
+use crate::follower::credentials::SourceCredentials;
 use crate::options::Options;
 use crate::policy::Policy;
 use crate::v2::subtree::{self, parse_key};
@@ -20,6 +20,9 @@ use crate::v2::subtree::{self, parse_key};
 #[derive(Args)]
 #[command(next_help_heading = "With --from or --from-v3")]
 #[group(conflicts_with_all = ["file", "from_data_dir"])]
+// clap adds no flag to the group of a struct that flattens another.
+#[group(args = ["follow", "skip_users", "hidden"])]
+#[group(args = ["from_username", "from_ca_file", "from_cert_file", "from_key_file"])]
 pub(super) struct SourceOptions {
     /// Keep copying changes until interrupted, then copy the rest and verify
     #[arg(long)]
@@ -30,18 +33,8 @@ pub(super) struct SourceOptions {
     /// Also copy this hidden path, which listings omit (repeatable, v2 only)
     #[arg(long, value_name = "PATH", value_parser = parse_key)]
     pub(super) hidden: Vec<Path>,
-    /// Credentials for the source; prompts for the password if it is left out
-    #[arg(long, value_name = "USER[:PASSWORD]")]
-    from_username: Option<String>,
-    /// CA bundle for verifying the source
-    #[arg(long, value_name = "FILE")]
-    from_ca_file: Option<PathBuf>,
-    /// Client certificate for the source
-    #[arg(long, value_name = "FILE")]
-    from_cert_file: Option<PathBuf>,
-    /// Private key of that certificate
-    #[arg(long, value_name = "FILE")]
-    from_key_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) credentials: SourceCredentials,
 }
 
 pub(super) struct Source {
@@ -51,16 +44,6 @@ pub(super) struct Source {
 }
 
 impl SourceOptions {
-    pub(super) fn options(&self, urls: &str, options: &Options) -> Options {
-        let mut options = options.for_cluster(urls);
-        options.username.clone_from(&self.from_username);
-        options.ca_file.clone_from(&self.from_ca_file);
-        options.cert_file.clone_from(&self.from_cert_file);
-        options.key_file.clone_from(&self.from_key_file);
-        options.pin = Some(ClusterPin::default());
-        options
-    }
-
     pub(super) async fn connect(
         &self,
         urls: &str,
@@ -68,7 +51,7 @@ impl SourceOptions {
         options: &Options,
     ) -> Result<Source> {
         let mut source = Source {
-            client: Client::connect(&self.options(urls, options)).await?,
+            client: Client::connect(&self.credentials.options(urls, options)).await?,
             roots: Vec::new(),
         };
         let mut paths = [vec![prefix], self.hidden.clone()].concat();

@@ -3,18 +3,14 @@
 //! The source is read into memory and compared with the target before the first write, so a refused
 //! import changes nothing. Every write can be repeated, so running it again resumes an import.
 
-mod cluster;
 mod follow;
-mod leases;
+mod omissions;
 mod plan;
-mod policy;
 
 use std::collections::BTreeSet;
 
-use cluster::Cluster;
-use leases::Leases;
 use plan::Plan;
-pub(super) use plan::name_keys;
+use quorate_client::v3::ErrorKind;
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_proto as pb;
 use serde_json::json;
@@ -23,10 +19,11 @@ use super::Import;
 use super::access::{AccessCheck, note_nothing_changed};
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::follower::cluster::Cluster;
+use crate::follower::leases::{self, Leases};
+use crate::follower::{name_keys, policy};
 use crate::options::Options;
 use crate::output::{self, errln, outln};
-
-const CONCURRENCY: usize = 128;
 
 struct Snapshot {
     revision: i64,
@@ -37,8 +34,9 @@ struct Snapshot {
 
 impl Import {
     pub(super) async fn copy_v3(&self, urls: &str, options: &Options) -> Result<()> {
-        let source = Cluster::new("source", &self.remote.options(urls, options)).await?;
-        let target = Cluster::new("target", options).await?;
+        let source = self.remote.credentials.options(urls, options);
+        let source = Cluster::new("source", &source, advise).await?;
+        let target = Cluster::new("target", options, advise).await?;
         let target_header = target.header(self.prefix()).await?;
         if source.header(self.prefix()).await?.cluster_id == target_header.cluster_id {
             return Err(Error::new(
@@ -69,6 +67,7 @@ impl Import {
         }
         let plan = Plan::new("Comparing", &target, self, &snapshot).await?;
         plan.check_leases()?;
+        omissions::check_sizes(&target, *revision, &plan.writes).await?;
         self.check_conflicts(name_keys(&plan.conflicts))?;
         if self.dry_run {
             plan.print(options.is_json());
@@ -146,5 +145,30 @@ impl Import {
             kvs,
             leases,
         })
+    }
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "others need no advice")]
+fn advise(kind: ErrorKind, waits: bool) -> &'static str {
+    match kind {
+        _ if waits && (kind.is_denial() || kind == ErrorKind::StaleToken) => {
+            "; its authentication has changed. Give this import access there, or start it \
+             again with root as --from-username"
+        }
+        ErrorKind::NoUser | ErrorKind::PermissionDenied => {
+            "; --from-username must be able to read the source, and --username must be root \
+             in the target"
+        }
+        ErrorKind::Compacted => {
+            "; stop the clients that write or compact, and run the import again"
+        }
+        ErrorKind::TimedOut => "; raise --total-timeout",
+        ErrorKind::TooLarge => "; raise quorate's --max-request-bytes to etcd's",
+        ErrorKind::NotCapable => "; upgrade all members and let the cluster format advance",
+        ErrorKind::Unimplemented => {
+            "; --from-v3 needs a client URL of etcd 3.3 or later, and --endpoints one of \
+             quorate"
+        }
+        _ => "",
     }
 }

@@ -9,10 +9,11 @@ use quorate_client::v3::KeyRange;
 use quorate_proto as pb;
 use serde_json::json;
 
-use super::cluster::Cluster;
-use super::leases::{self, Leases};
-use super::{CONCURRENCY, Snapshot};
+use super::Snapshot;
 use crate::error::{Error, Result};
+use crate::follower::cluster::Cluster;
+use crate::follower::leases::{self, Leases};
+use crate::follower::{CONCURRENCY, name_keys};
 use crate::import::Import;
 use crate::output::{self, outln};
 
@@ -25,7 +26,7 @@ pub(super) struct Plan<'a> {
     is_behind: bool,
     grants: Leases,
     revokes: BTreeSet<i64>,
-    writes: Vec<&'a pb::KeyValue>,
+    pub(super) writes: Vec<&'a pb::KeyValue>,
     deletes: Vec<Bytes>,
     pub(super) conflicts: Vec<&'a Bytes>,
     /// A lease that the target has with a shorter TTL.
@@ -188,19 +189,4 @@ pub(super) async fn store(target: &Cluster, revision: i64, kvs: Vec<pb::KeyValue
     };
     target.call(request).await?;
     Ok(())
-}
-
-pub(in crate::import) fn name_keys(
-    keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
-) -> Option<String> {
-    let mut keys = keys.into_iter();
-    let names = keys
-        .by_ref()
-        .take(5)
-        .map(|key| key.as_ref().escape_ascii().to_string());
-    let names: Vec<_> = names.map(|name| format!("{name:.200}")).collect();
-    match keys.count() {
-        0 => (!names.is_empty()).then(|| names.join(", ")),
-        more => Some(format!("{} and {more} more", names.join(", "))),
-    }
 }

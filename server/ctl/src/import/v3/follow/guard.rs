@@ -1,12 +1,12 @@
 //! Keeps the target from allowing a client more than the source does: by copying the users and
 //! roles, or else by comparing the rules of both sides for each key.
 
-use super::users::{SyncTrigger, Users};
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::follower::cluster::Cluster;
+use crate::follower::policy;
+use crate::follower::users::{SyncTrigger, Users};
 use crate::import::access::AccessCheck;
-use crate::import::v3::cluster::Cluster;
-use crate::import::v3::policy;
 use crate::output::errln;
 use crate::policy::Policy;
 

@@ -21,12 +21,12 @@ use tokio::time::Instant;
 use super::guard::Guard;
 use super::target_leases::TargetLeases;
 use super::undone::Undone;
-use super::users::SyncTrigger;
 use crate::error::{Error, Result};
+use crate::follower::cluster::{Cluster, prefix_range};
+use crate::follower::users::SyncTrigger;
+use crate::follower::{CONCURRENCY, leases, name_keys};
 use crate::import::FOLLOW_HEADROOM;
-use crate::import::v3::cluster::{Cluster, prefix_range};
-use crate::import::v3::plan::{BATCH_BYTES, delete, name_keys};
-use crate::import::v3::{CONCURRENCY, leases};
+use crate::import::v3::plan::{BATCH_BYTES, delete};
 use crate::output::{self, errln};
 
 const LISTED_KEYS: i64 = 20_000;

@@ -6,10 +6,8 @@
 
 mod guard;
 mod mirror;
-mod source_watch;
 mod target_leases;
 mod undone;
-mod users;
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal as _};
@@ -21,18 +19,20 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::cluster::{Cluster, prefix_range};
-use super::{leases, plan};
+use super::{omissions, plan};
 use crate::error::{Error, Result};
+use crate::follower::activity::Activity;
+use crate::follower::cluster::{Cluster, prefix_range};
+use crate::follower::leases;
+use crate::follower::source_watch::{SourceWatch, Update};
+use crate::follower::users::{SyncTrigger, Users};
 use crate::import::Import;
 use crate::import::access::note_nothing_changed;
 use crate::output::{self, errln, outln};
 use crate::signals::Signals;
 use guard::Guard;
 use mirror::Mirror;
-use source_watch::{SourceWatch, Update};
 use target_leases::TargetLeases;
-use users::{SyncTrigger, Users};
 
 const TICK: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -62,6 +62,9 @@ pub(super) async fn run(
     // Fails before any other write, unless the target runs quorate and the user is root.
     plan::store(&target, 0, Vec::new()).await?;
 
+    let activity = Activity::new(&source).await?;
+    omissions::warn_of_v2_keys(&activity).await;
+
     let leases = TargetLeases::new(&source, &target, flags.prefix());
     let mut follower = Follower {
         prefix: flags.prefix(),
@@ -71,8 +74,16 @@ pub(super) async fn run(
         mirror: Mirror::new(&source, &target, &leases, flags.prefix(), guard, is_used),
         watch: None,
     };
+    let follow = async {
+        let revision = follower.run().await?;
+        tokio::join!(
+            omissions::warn_of_v2_keys(&activity),
+            omissions::warn_of_keepalives(&activity)
+        );
+        Result::Ok(revision)
+    };
     let outcome = tokio::select! {
-        outcome = follower.run() => outcome,
+        outcome = follow => outcome,
         never = leases.keep_alive() => match never {},
     };
     follower.mirror.undone.summarize();

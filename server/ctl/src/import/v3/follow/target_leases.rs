@@ -11,10 +11,10 @@ use quorate_proto as pb;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, Result};
-use crate::import::v3::CONCURRENCY;
-use crate::import::v3::cluster::Cluster;
-use crate::import::v3::leases::{self, Leases};
-use crate::import::v3::plan::name_keys;
+use crate::follower::CONCURRENCY;
+use crate::follower::cluster::Cluster;
+use crate::follower::leases::{self, Leases};
+use crate::follower::name_keys;
 use crate::output::errln;
 
 /// For a lease that ended in the source before it was read. Its keys' deletions arrive soon after.

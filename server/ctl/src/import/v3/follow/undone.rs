@@ -10,7 +10,7 @@ use quorate_proto as pb;
 use serde_json::json;
 
 use crate::error::{Error, Result};
-use crate::import::v3::plan::name_keys;
+use crate::follower::name_keys;
 use crate::output::errln;
 
 #[derive(Default)]

@@ -1,7 +1,9 @@
-//! The source or the target of an import: a v3 client that waits longer, and explains its errors.
+//! The source or the target of a copy: a v3 client that waits longer, and explains its errors.
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,12 +30,16 @@ const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 const PING_INTERVAL: Duration = Duration::from_secs(6);
 const PING_TIMEOUT: Duration = Duration::from_secs(6);
 
-pub(super) struct Cluster {
-    pub(super) label: String,
-    pub(super) client: Client,
+/// The text to append to an error of this kind, given whether the command waits for access.
+pub(crate) type Advise = fn(ErrorKind, bool) -> &'static str;
+
+pub(crate) struct Cluster {
+    advise: Advise,
+    pub(crate) label: String,
+    pub(crate) client: Client,
     settings: Settings,
     /// For an HTTP client of the same endpoints, which does not prompt again.
-    pub(super) options: Options,
+    pub(crate) options: Options,
     /// Counts the calls in progress: each holds a clone.
     calls: Rc<()>,
     /// The time of the last response, or the start of the calls in progress if that is later.
@@ -43,8 +49,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// May prompt for the password. `role` is "source" or "target".
-    pub(super) async fn new(role: &str, options: &Options) -> Result<Self> {
+    /// May prompt for the password. `role` names the cluster in messages, as in "source".
+    pub(crate) async fn new(role: &str, options: &Options, advise: Advise) -> Result<Self> {
         let trust = options
             .trust()
             .map_err(|error| Error::new(format!("{role}: {error}")))?;
@@ -66,12 +72,17 @@ impl Cluster {
         options.no_sync = true;
         if let Some(given) = &options.username {
             let prompt = format!("Password for the {role}: ");
-            let (user, password) = options.user_and_password(given, &prompt)?;
+            let password = options.password.clone();
+            let (user, password) = match password.filter(|it| !it.is_empty()) {
+                Some(password) if !given.contains(':') => (given.clone(), password),
+                Some(_) | None => options.user_and_password(given, &prompt)?,
+            };
             options.username = Some(format!("{user}:{password}"));
             settings.logins.push(Login::new(user, password));
         }
         options.check_endpoints(&urls).await?;
         Ok(Self {
+            advise,
             label: format!("{role} {}", urls.join(",")),
             client: Client::new(urls, settings.clone()),
             settings,
@@ -82,7 +93,7 @@ impl Cluster {
         })
     }
 
-    pub(super) fn silence(&self) -> Duration {
+    pub(crate) fn silence(&self) -> Duration {
         match Rc::strong_count(&self.calls) {
             1 => Duration::ZERO,
             _ => self.waiting_since.get().elapsed(),
@@ -90,16 +101,16 @@ impl Cluster {
     }
 
     /// A count that rises whenever the cluster may have been stopped and restored unnoticed.
-    pub(super) fn outages(&self) -> u64 {
+    pub(crate) fn outages(&self) -> u64 {
         self.client.outages()
     }
 
     /// Makes later refusals of the credentials transient: users and roles can change at any time.
-    pub(super) fn wait_for_access(&self) {
+    pub(crate) fn wait_for_access(&self) {
         self.waits_for_access.set(true);
     }
 
-    pub(super) async fn header(&self, prefix: &[u8]) -> Result<pb::ResponseHeader> {
+    pub(crate) async fn header(&self, prefix: &[u8]) -> Result<pb::ResponseHeader> {
         let request = pb::RangeRequest {
             count_only: true,
             range_end: Bytes::new(),
@@ -110,7 +121,7 @@ impl Cluster {
     }
 
     /// Visits the keys with a prefix, all at one revision, and returns that revision.
-    pub(super) async fn scan(
+    pub(crate) async fn scan(
         &self,
         activity: &str,
         prefix: &[u8],
@@ -132,13 +143,13 @@ impl Cluster {
         }
     }
 
-    pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response> {
+    pub(crate) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response> {
         let response = self.retry(request).await;
         response.map_err(|error| self.explain(&error))
     }
 
     /// Like [`Self::call`], for callers that handle some errors.
-    pub(super) async fn retry<R: Rpc>(
+    pub(crate) async fn retry<R: Rpc>(
         &self,
         request: R,
     ) -> std::result::Result<R::Response, CallError> {
@@ -151,7 +162,7 @@ impl Cluster {
     }
 
     /// Opens a stream, without retrying. A member that loses its leader ends it.
-    pub(super) async fn stream<R: Message + Default + 'static>(
+    pub(crate) async fn stream<R: Message + Default + 'static>(
         &self,
         path: &'static str,
         requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
@@ -163,11 +174,26 @@ impl Cluster {
 
     /// Also accepts the credentials of `source`, whose users are about to be copied here. Returns
     /// whether there are any credentials now.
-    pub(super) fn inherit_credentials(&mut self, source: &Self) -> bool {
+    pub(crate) fn inherit_credentials(&mut self, source: &Self) -> bool {
         self.settings.logins.extend(source.settings.logins.clone());
-        let urls = self.client.urls().to_vec();
-        self.client = Client::new(urls, self.settings.clone());
+        self.client = self.separate_client();
         !self.settings.logins.is_empty()
+    }
+
+    /// Marks all writes as those of a move. See [`Settings::move_epoch`].
+    pub(crate) fn replay_in(&mut self, epoch: Arc<AtomicU64>) {
+        self.settings.move_epoch = Some(epoch);
+        self.client = self.separate_client();
+    }
+
+    /// A client with its own connection.
+    pub(crate) fn separate_client(&self) -> Client {
+        Client::new(self.client.urls().to_vec(), self.settings.clone())
+    }
+
+    /// The current revision, by a linearizable read.
+    pub(crate) async fn revision(&self) -> Result<i64> {
+        Ok(self.header(b"").await?.revision)
     }
 
     fn begin_call(&self) -> Rc<()> {
@@ -178,30 +204,9 @@ impl Cluster {
     }
 
     /// Adds the label and advice to an error, and marks it as transient if waiting may help.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "others need no advice")]
-    pub(super) fn explain(&self, error: &CallError) -> Error {
+    pub(crate) fn explain(&self, error: &CallError) -> Error {
         let (kind, waits) = (error.kind, self.waits_for_access.get());
-        let advice = match kind {
-            _ if waits && (kind.is_denial() || kind == ErrorKind::StaleToken) => {
-                "; its authentication has changed. Give this import access there, or start it \
-                 again with root as --from-username"
-            }
-            ErrorKind::NoUser | ErrorKind::PermissionDenied => {
-                "; --from-username must be able to read the source, and --username must be root \
-                 in the target"
-            }
-            ErrorKind::Compacted => {
-                "; stop the clients that write or compact, and run the import again"
-            }
-            ErrorKind::TimedOut => "; raise --total-timeout",
-            ErrorKind::TooLarge => "; raise quorate's --max-request-bytes to etcd's",
-            ErrorKind::NotCapable => "; upgrade all members and let the cluster format advance",
-            ErrorKind::Unimplemented => {
-                "; --from-v3 needs a client URL of etcd 3.3 or later, and --endpoints one of \
-                 quorate"
-            }
-            _ => "",
-        };
+        let advice = (self.advise)(kind, waits);
         // A connection error starts with its URL. If that is the only one, the label has it too.
         let without_url = match self.client.urls() {
             [url] => error.message.strip_prefix(&format!("{url}: ")),
@@ -217,7 +222,7 @@ impl Cluster {
     }
 }
 
-pub(super) fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
+pub(crate) fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
     pb::RangeRequest {
         limit: PAGE_KEYS,
         ..KeyRange::prefix(prefix).request()

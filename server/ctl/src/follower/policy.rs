@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::policy::{Policy, user_edit, user_name};
 
 /// The source's rules. A user other than root can read only their own permissions.
-pub(super) async fn read(source: &Cluster) -> Result<Policy> {
+pub(crate) async fn read(source: &Cluster) -> Result<Policy> {
     let (mut edits, mut is_complete) = (Vec::new(), true);
     if is_enabled(source).await? {
         let users = match source.retry(pb::AuthUserListRequest {}).await {
@@ -33,7 +33,7 @@ pub(super) async fn read(source: &Cluster) -> Result<Policy> {
     policy.with_transport(&source.options).await
 }
 
-pub(super) async fn is_enabled(source: &Cluster) -> Result<bool> {
+pub(crate) async fn is_enabled(source: &Cluster) -> Result<bool> {
     match source.retry(pb::AuthStatusRequest {}).await {
         Ok(pb::AuthStatusResponse { enabled, .. }) => Ok(enabled),
         Err(error) if error.kind == ErrorKind::PermissionDenied => Ok(true),
@@ -45,7 +45,7 @@ pub(super) async fn is_enabled(source: &Cluster) -> Result<bool> {
 
 /// Like [`is_enabled`], but adds no entry to etcd's log. It attempts a login with an empty name:
 /// etcd either says that authentication is off, or rejects the login, which shows that it is on.
-pub(super) async fn checks_logins(source: &Cluster) -> Result<bool> {
+pub(crate) async fn checks_logins(source: &Cluster) -> Result<bool> {
     match source.retry(pb::AuthenticateRequest::default()).await {
         Ok(_) => Ok(true),
         Err(error) if error.kind == ErrorKind::AuthDisabled => Ok(false),

@@ -8,32 +8,54 @@ use quorate_proto::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
+use super::cluster::Cluster;
 use crate::error::Result;
-use crate::import::v3::cluster::Cluster;
 
 /// Responses that have already arrived are joined up to this size.
 const BATCH_BYTES: usize = 4 << 20;
 
-pub(super) enum Update {
+pub(crate) enum Update {
     Events(Vec<pb::Event>, i64),
     /// Events are missing, usually because they were compacted.
     Gap,
     Ended,
 }
 
-pub(super) struct SourceWatch {
+pub(crate) struct SourceWatch {
     requests: mpsc::Sender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,
     /// Whether all keys are watched, so that every revision has an event.
     is_complete: bool,
     revision: i64,
+    /// The source's revision when it sent the last response.
+    latest: i64,
+    /// The events of a revision that may continue in the next fragment.
+    unfinished: Vec<pb::Event>,
     /// Ends the watch once the events before it have been returned.
     end: Option<Update>,
 }
 
 impl SourceWatch {
-    pub(super) async fn open(source: &Cluster, prefix: &[u8], revision: i64) -> Result<Self> {
-        let create = KeyRange::prefix(prefix).watch_request(revision + 1);
+    pub(crate) async fn open(source: &Cluster, prefix: &[u8], revision: i64) -> Result<Self> {
+        Self::create(source, prefix, revision, false).await
+    }
+
+    /// Watches all keys. For a watch that is behind, etcd otherwise puts a thousand revisions of
+    /// any size into one message. But fragments cost it much time in a revision of many keys.
+    pub(crate) async fn open_in_fragments(source: &Cluster, revision: i64) -> Result<Self> {
+        Self::create(source, b"", revision, true).await
+    }
+
+    async fn create(
+        source: &Cluster,
+        prefix: &[u8],
+        revision: i64,
+        fragment: bool,
+    ) -> Result<Self> {
+        let create = pb::WatchCreateRequest {
+            fragment,
+            ..KeyRange::prefix(prefix).watch_request(revision + 1)
+        };
         let (requests, mut receiver) = mpsc::channel(1);
         send(&requests, RequestUnion::CreateRequest(create));
         let unsent = stream::poll_fn(move |context| receiver.poll_recv(context));
@@ -43,11 +65,18 @@ impl SourceWatch {
             responses,
             is_complete: prefix.is_empty(),
             revision,
+            latest: revision,
+            unfinished: Vec::new(),
             end: None,
         })
     }
 
-    pub(super) fn request_progress(&self) {
+    /// The revisions that the source had not yet sent with its last response.
+    pub(crate) const fn lag(&self) -> i64 {
+        self.latest - self.revision
+    }
+
+    pub(crate) fn request_progress(&self) {
         if !self.is_complete {
             send(
                 &self.requests,
@@ -57,7 +86,7 @@ impl SourceWatch {
     }
 
     /// Waits for the next batch of events, or for the end of the watch. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Update {
+    pub(crate) async fn next(&mut self) -> Update {
         let (mut events, start) = (Vec::new(), self.revision);
         let mut bytes = 0;
         while self.end.is_none() && bytes < BATCH_BYTES {
@@ -99,16 +128,28 @@ impl SourceWatch {
         if response.events.is_empty() && !response.created && !self.is_complete {
             self.revision = (self.revision).max(response.header.unwrap_or_default().revision);
         }
-        for event in response.events {
-            let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        self.latest = response.header.unwrap_or_default().revision;
+        self.unfinished.extend(response.events);
+        let open = self.unfinished.last().filter(|_| response.fragment);
+        let open = open.map_or(i64::MAX, revision_of);
+        let finished = self.unfinished.partition_point(|it| revision_of(it) < open);
+        for event in self.unfinished.drain(..finished) {
+            let revision = revision_of(&event);
             if self.is_complete && revision - self.revision > 1 {
                 return Err(Update::Gap);
             }
             self.revision = self.revision.max(revision);
             events.push(event);
         }
+        if self.unfinished.is_empty() {
+            self.unfinished.shrink_to_fit();
+        }
         Ok(())
     }
+}
+
+pub(crate) fn revision_of(event: &pb::Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
 /// Drops a request if the previous one is still unsent.

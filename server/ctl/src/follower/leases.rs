@@ -1,4 +1,4 @@
-//! Reads, grants, revokes and renews the leases of an import.
+//! Reads, grants, revokes and renews the leases of a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::error::Result;
 use crate::output;
 
 /// The granted TTL in seconds, by lease ID.
-pub(super) type Leases = BTreeMap<i64, i64>;
+pub(crate) type Leases = BTreeMap<i64, i64>;
 
-pub(super) async fn list(cluster: &Cluster) -> Result<BTreeSet<i64>> {
+pub(crate) async fn list(cluster: &Cluster) -> Result<BTreeSet<i64>> {
     let response = cluster.call(pb::LeaseLeasesRequest {}).await?;
     Ok(response.leases.iter().map(|lease| lease.id).collect())
 }
 
-pub(super) async fn read(
+pub(crate) async fn read(
     cluster: &Cluster,
     ids: impl ExactSizeIterator<Item = &i64>,
 ) -> Result<Leases> {
@@ -34,7 +34,7 @@ pub(super) async fn read(
     Ok(leases)
 }
 
-pub(super) async fn any_is_running(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<bool> {
+pub(crate) async fn any_is_running(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<bool> {
     let reads = stream::iter(ids).map(|&id| time_to_live(cluster, id));
     // The leader may still know a lease whose keys another member has already deleted.
     let is_running = async |lease: pb::LeaseTimeToLiveResponse| lease.ttl > 0;
@@ -49,7 +49,7 @@ async fn time_to_live(cluster: &Cluster, id: i64) -> Result<pb::LeaseTimeToLiveR
     cluster.call(request).await
 }
 
-pub(super) async fn grant(cluster: &Cluster, leases: &Leases) -> Result<()> {
+pub(crate) async fn grant(cluster: &Cluster, leases: &Leases) -> Result<()> {
     let progress = output::count_progress("Granting leases", Some(leases.len() as u64));
     let grants = stream::iter(progress.wrap_iter(leases.iter())).map(async |(&id, &ttl)| {
         let request = pb::LeaseGrantRequest { id, ttl };
@@ -62,7 +62,7 @@ pub(super) async fn grant(cluster: &Cluster, leases: &Leases) -> Result<()> {
     grants.buffer_unordered(CONCURRENCY).try_collect().await
 }
 
-pub(super) async fn revoke(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<()> {
+pub(crate) async fn revoke(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<()> {
     let revocations = stream::iter(ids).map(async |&id| {
         let request = pb::LeaseRevokeRequest { id };
         match cluster.retry(request).await {
@@ -78,7 +78,7 @@ pub(super) async fn revoke(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<()>
 }
 
 /// Renews the leases while `work` runs, since their owners cannot do so yet.
-pub(super) async fn keep_alive_during<T>(
+pub(crate) async fn keep_alive_during<T>(
     cluster: &Cluster,
     leases: &Leases,
     work: impl Future<Output = T>,

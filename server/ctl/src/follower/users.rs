@@ -1,28 +1,24 @@
-//! Copies the source's users and roles to the target during `import --from-v3 --follow`. etcd's
+//! Copies the source's users and roles to the target, for `import --follow` and `move run`. etcd's
 //! Auth API does not return password hashes, so they are read from a snapshot of the source. That
 //! is expensive, and so happens only when a cheap fingerprint, the *version*, has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Seek as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use futures_util::stream;
 use prost::Message as _;
-use quorate_backup::etcd::permission;
-use quorate_client::v3::{CallError, ErrorKind, Rpc};
+use quorate_backup::etcd::{Inventory, grant, permission};
+use quorate_client::v3::{ErrorKind, Rpc};
 use quorate_core::store::{Auth, Grant, User};
 use quorate_proto as pb;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
+use super::cluster::Cluster;
+use super::{policy, snapshot};
 use crate::error::{Error, Result};
-use crate::import::v3::cluster::Cluster;
-use crate::import::v3::policy;
-use crate::output::{self, errln};
-use crate::snapshot::download::IDLE_TIMEOUT;
+use crate::output::errln;
 use crate::snapshot::input::Input;
 
 const SKIP: &str = "or pass --skip-users and create the users yourself";
@@ -41,7 +37,7 @@ async fn call<R: Rpc>(cluster: &Cluster, request: R) -> Result<R::Response> {
 
 /// The occasion for reading the source's access rules. Frequent ones allow only cheap checks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum SyncTrigger {
+pub(crate) enum SyncTrigger {
     /// Keys are about to be written. They must not arrive before the rules that protect them.
     Write,
     Tick,
@@ -49,10 +45,12 @@ pub(super) enum SyncTrigger {
     Cutover,
 }
 
-pub(super) struct Users<'a> {
+pub(crate) struct Users<'a> {
     source: &'a Cluster,
     target: &'a Cluster,
     can_log_in: bool,
+    /// Whether the target must equal the source, even if that turns authentication off.
+    is_exact: bool,
     /// The [`Self::version`] that was last copied.
     copied: Option<Vec<u8>>,
     /// Whether the version changes with each password, which it does not with etcd 3.4.
@@ -61,20 +59,28 @@ pub(super) struct Users<'a> {
 }
 
 impl<'a> Users<'a> {
-    pub(super) fn new(source: &'a Cluster, target: &'a Cluster, can_log_in: bool) -> Self {
+    pub(crate) fn new(source: &'a Cluster, target: &'a Cluster, can_log_in: bool) -> Self {
         Self {
             source,
             target,
             can_log_in,
+            is_exact: false,
             copied: None,
             detects_passwords: true,
             auth: Arc::default(),
         }
     }
 
+    pub(crate) fn exact(source: &'a Cluster, target: &'a Cluster) -> Self {
+        Self {
+            is_exact: true,
+            ..Self::new(source, target, true)
+        }
+    }
+
     /// Whether to copy the users. False if only the target has authentication on, because the copy
     /// would replace the users that protect it. Fails if the import lacks the credentials.
-    pub(super) async fn can_copy(&self) -> Result<bool> {
+    pub(crate) async fn can_copy(&self) -> Result<bool> {
         if !policy::is_enabled(self.source).await? {
             return Ok(!policy::is_enabled(self.target).await?);
         }
@@ -95,12 +101,12 @@ impl<'a> Users<'a> {
         Ok(true)
     }
 
-    pub(super) async fn exist_in_target(&self) -> Result<bool> {
+    pub(crate) async fn exist_in_target(&self) -> Result<bool> {
         let (users, roles) = names(self.target).await?;
         Ok(!users.is_empty() || !roles.is_empty())
     }
 
-    pub(super) async fn sync(&mut self, trigger: SyncTrigger) -> Result<()> {
+    pub(crate) async fn sync(&mut self, trigger: SyncTrigger) -> Result<()> {
         if trigger == SyncTrigger::Write {
             // With etcd 3.4, `version` takes a request for each user and role, which is too slow
             // before every write. While authentication is off, only check that it still is.
@@ -126,7 +132,11 @@ impl<'a> Users<'a> {
         };
         // `copied` is cleared first, because a failed write may be partly applied in the target.
         let is_equal = self.copied.take().is_some() && auth == self.auth;
-        if !auth.is_enabled() && policy::is_enabled(self.target).await? {
+        let was_turned_off = !auth.is_enabled() && policy::is_enabled(self.target).await?;
+        if was_turned_off && self.is_exact {
+            call(self.target, pb::AuthDisableRequest {}).await?;
+            self.write(&auth).await?;
+        } else if was_turned_off {
             errln!("Warning: the source has turned authentication off; the cluster keeps it on");
         } else if !is_equal {
             self.write(&auth).await?;
@@ -162,28 +172,15 @@ impl<'a> Users<'a> {
     }
 
     async fn download(&self) -> Result<Arc<Auth>> {
-        let failed = |status| self.source.explain(&CallError::from(status));
-        let request = stream::iter([pb::SnapshotRequest {}]);
-        let messages = (self.source).stream("/etcdserverpb.Maintenance/Snapshot", request);
-        let mut messages = messages.await?;
-        let unwritable = |error| {
-            Error::new(format!(
-                "cannot store the source's snapshot: {error}; set TMPDIR, {SKIP}"
-            ))
-        };
-        // The file has no name, so no copy of the database remains if the process is killed.
-        let mut file = tempfile::tempfile().map_err(unwritable)?;
-        let progress = output::byte_progress("Reading users", None);
-        while let Some(pb::SnapshotResponse { blob, .. }) =
-            timeout(IDLE_TIMEOUT, messages.message())
-                .await
-                .map_err(|_| Error::unavailable("the source stopped sending its snapshot"))?
-                .map_err(failed)?
-        {
-            file.write_all(&blob).map_err(unwritable)?;
-            progress.inc(blob.len() as u64);
+        let file = snapshot::download(self.source, "Reading users", None).await;
+        if self.is_exact {
+            let read = spawn_blocking(|| Inventory::read_auth(file?).map_err(Error::new));
+            return read.await.map_err(Error::new)?;
         }
-        file.rewind().map_err(unwritable)?;
+        let file = file.map_err(|error| match error.is_transient() {
+            true => error,
+            false => Error::new(format!("{error}, {SKIP}")),
+        })?;
         let read = spawn_blocking(move || {
             let input = Input::from_file(file, Path::new("the source's snapshot"), true)
                 .map_err(|error| Error::new(format!("{error}, {SKIP}")))?;
@@ -300,6 +297,27 @@ impl<'a> Users<'a> {
         call(self.target, request).await?;
         Ok(())
     }
+}
+
+/// Describes whether authentication is on, and each user and role, for a comparison of two
+/// clusters. It cannot cover passwords.
+pub(crate) async fn describe(cluster: &Cluster) -> Result<BTreeMap<String, String>> {
+    let is_enabled = policy::is_enabled(cluster).await?;
+    let mut items = BTreeMap::from([("authentication".to_owned(), is_enabled.to_string())]);
+    let (users, mut roles) = names(cluster).await?;
+    for name in users {
+        let granted = BTreeSet::from_iter(roles_of(cluster, &name).await?);
+        items.insert(format!("user {name}"), format!("{granted:?}"));
+    }
+    // The root role allows everything, whatever permissions it lists.
+    roles.remove(Auth::ROOT);
+    for role in roles {
+        let found = call(cluster, pb::AuthRoleGetRequest { role: role.clone() }).await?;
+        let grants = distinct(&Vec::from_iter(found.perm.iter().filter_map(grant)));
+        let permissions = Vec::from_iter(grants.iter().filter_map(permission));
+        items.insert(format!("role {role}"), format!("{permissions:?}"));
+    }
+    Ok(items)
 }
 
 /// One grant for each range that contains keys. etcd can list a range twice, and a second grant of

@@ -1,0 +1,78 @@
+//! Reads what a cluster's clients are doing, from the metrics of its members and its v2 API.
+
+use futures_util::future::join_all;
+use http::StatusCode;
+use quorate::admin::findings::{label, series};
+use serde_json::Value;
+
+use super::cluster::Cluster;
+use super::name_keys;
+use crate::client::{Client, Request, Response};
+use crate::error::{Error, Result};
+use crate::options::Options;
+
+pub(crate) struct Activity(Client);
+
+impl Activity {
+    pub(crate) async fn new(cluster: &Cluster) -> Result<Self> {
+        let options = Options {
+            pin: None,
+            ..cluster.options.clone()
+        };
+        Client::new(&options).await.map(Self)
+    }
+
+    /// The text of each endpoint's metrics.
+    pub(crate) async fn scrape(&self) -> Vec<(&str, Result<String>)> {
+        let urls = self.0.seeds().iter().map(String::as_str);
+        join_all(urls.map(async |url| (url, self.metrics(url).await))).await
+    }
+
+    pub(crate) async fn get(&self, url: &str, path: &str) -> Result<Response> {
+        self.0.send_to(url, Request::get(path)).await
+    }
+
+    /// Names some of the v2 keys that are not v3 keys too, if there are any. A listing leaves out
+    /// hidden keys.
+    pub(crate) async fn v2_keys(&self) -> Result<Option<String>> {
+        let response = self.0.send(Request::get("/v2/keys/")).await?;
+        let has_one_keyspace = quorate_client::http1::is_quorate(&response.headers);
+        if response.status == StatusCode::NOT_FOUND || has_one_keyspace {
+            return Ok(None);
+        }
+        let listing: Value = response.json()?;
+        let nodes = listing["node"]["nodes"].as_array().into_iter().flatten();
+        Ok(name_keys(nodes.filter_map(|node| node["key"].as_str())))
+    }
+
+    pub(crate) async fn metrics(&self, url: &str) -> Result<String> {
+        let response = self.get(url, "/metrics").await?;
+        let text = String::from_utf8_lossy(&response.body).into_owned();
+        if !text.contains("grpc_server_started_total") {
+            let status = response.status;
+            return Err(Error::new(format!("/metrics counts no calls ({status})")));
+        }
+        Ok(text)
+    }
+}
+
+/// The calls of a method that a member has started.
+pub(crate) fn started_calls(metrics: &str, method: &str) -> u64 {
+    count_calls(metrics, "grpc_server_started_total", method)
+}
+
+/// The calls of a method that are in progress at a member.
+pub(crate) fn open_calls(metrics: &str, method: &str) -> u64 {
+    let handled = count_calls(metrics, "grpc_server_handled_total", method);
+    started_calls(metrics, method).saturating_sub(handled)
+}
+
+fn count_calls(metrics: &str, name: &str, method: &str) -> u64 {
+    // The health service has a method `Watch` too.
+    let is_selected = |labels: &str| {
+        label(labels, "grpc_method") == method
+            && !label(labels, "grpc_service").starts_with("grpc.")
+    };
+    let selected = series(metrics, name).filter(|(labels, _)| is_selected(labels));
+    selected.map(|(_, count)| count).sum()
+}

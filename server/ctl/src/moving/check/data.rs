@@ -1,0 +1,206 @@
+//! Checks the keys, history, leases and users in a snapshot of etcd.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+
+use prost::Message as _;
+use quorate::auth::passwords::BCRYPT_COSTS;
+use quorate::config::review::memory_for;
+use quorate_backup::etcd::{History, Inventory};
+use quorate_client::v3::put_request;
+use quorate_core::store::v3::KEY_BYTES_MAX;
+use quorate_core::store::{Auth, User};
+use tokio::task::spawn_blocking;
+
+use super::settings::{Limits, REQUEST_BYTES_MAX};
+use crate::error::{Error, Result};
+use crate::follower::cluster::Cluster;
+use crate::follower::{name_keys, snapshot};
+use crate::moving::findings::Findings;
+use crate::output::{bytes, counted};
+
+/// With a shorter lease, even a quick restart of `move run` can end the way back.
+const COMFORTABLE_TTL: i64 = 10;
+
+/// Small keys take about this much more memory than the quota counts.
+const UNCOUNTED_KEY_BYTES: u64 = 100;
+
+/// The most keys of one finding that are remembered, and how much of each.
+const NAMES_MAX: usize = 10_000;
+const NAME_BYTES: usize = 80;
+
+pub(super) async fn check(etcd: &Cluster, limits: Limits, found: &mut Findings) -> Result<()> {
+    let file = snapshot::download(etcd, "Reading a snapshot", None).await?;
+    let examined = spawn_blocking(move || examine(file, limits)).await;
+    found.append(examined.map_err(Error::new)?.map_err(Error::new)?);
+    Ok(())
+}
+
+fn examine(file: File, limits: Limits) -> std::result::Result<Findings, String> {
+    let (mut history, mut found) = (History::new(file), Findings::default());
+    check_sizes(&mut history, limits, &mut found)?;
+    let floor = history.floor()?;
+    let inventory = Inventory::read(history.into_file())?;
+    if floor > 1 || limits.compacts {
+        let revisions = counted(inventory.revision - floor, "revision");
+        found.ok(
+            "history",
+            format!("{revisions} to replay since the last compaction"),
+        );
+    } else {
+        found.warn(
+            "history",
+            "etcd has never compacted, while quorate drops history after three days",
+            "if a client expects no compaction, raise quorate's --history-age and --history-bytes",
+        );
+    }
+    check_space(&inventory, limits, &mut found);
+    check_leases(&inventory, &mut found);
+    check_users(&inventory.auth, &mut found);
+    Ok(found)
+}
+
+/// History counts too, because it is replayed.
+fn check_sizes(
+    history: &mut History<File>,
+    limits: Limits,
+    found: &mut Findings,
+) -> std::result::Result<(), String> {
+    let (mut long, mut large, mut largest) = (BTreeSet::new(), BTreeSet::new(), 0);
+    history.visit_after(0, |event| {
+        let kv = event.kv.unwrap_or_default();
+        let is_put = kv.version > 0;
+        let size = put_request(kv.key.clone(), kv.value, kv.lease).encoded_len() as u64;
+        largest = largest.max(size);
+        for (names, is_affected) in [
+            (&mut long, kv.key.len() > KEY_BYTES_MAX),
+            (&mut large, size > limits.request_bytes),
+        ] {
+            if is_put && is_affected && names.len() < NAMES_MAX {
+                names.insert(kv.key[..kv.key.len().min(NAME_BYTES)].to_vec());
+            }
+        }
+        Ok(())
+    })?;
+    let delete = "delete them, and compact etcd";
+    if let Some(names) = name_keys(long) {
+        found.fail(
+            "keys",
+            format!("these exceed {KEY_BYTES_MAX} bytes: {names}"),
+            delete,
+        );
+    }
+    let Some(names) = name_keys(large) else {
+        found.ok("values", format!("the largest put has {}", bytes(largest)));
+        return Ok(());
+    };
+    let raise = format!("give quorate etcd's --max-request-bytes, and at least {largest}");
+    found.fail(
+        "values",
+        format!("these exceed {} bytes: {names}", limits.request_bytes),
+        if largest > REQUEST_BYTES_MAX {
+            delete
+        } else {
+            &raise
+        },
+    );
+    Ok(())
+}
+
+fn check_space(inventory: &Inventory, limits: Limits, found: &mut Findings) {
+    let live = inventory.live_bytes;
+    let size = format!(
+        "quorate counts {} for {}",
+        bytes(live),
+        counted(inventory.keys, "key")
+    );
+    let fix = format!("give quorate --quota-backend-bytes={} or more", 2 * live);
+    match limits.quota {
+        Some(quota) if live > quota => {
+            found.fail(
+                "quota",
+                format!("{size}, above etcd's quota of {}", bytes(quota)),
+                &fix,
+            );
+        }
+        None if memory_for(live).is_none() => {
+            found.fail(
+                "quota",
+                format!("{size}, above its highest default quota"),
+                &fix,
+            );
+        }
+        Some(_) | None => found.ok("quota", size),
+    }
+    let resident = live + UNCOUNTED_KEY_BYTES * inventory.keys as u64;
+    // A snapshot transfer needs a second copy of the data.
+    let needed = memory_for(resident).unwrap_or(3 * resident);
+    let message = format!(
+        "each member holds all data in memory, and needs {}",
+        bytes(needed)
+    );
+    match Some(needed) == memory_for(0) {
+        true => found.ok("memory", message),
+        false => found.warn("memory", message, "make sure that this is free beside etcd"),
+    }
+}
+
+fn check_leases(inventory: &Inventory, found: &mut Findings) {
+    if inventory.orphans > 0 {
+        let message = format!(
+            "the lease of {} is missing",
+            counted(inventory.orphans, "key")
+        );
+        found.fail("leases", message, "delete such keys, or put them again");
+    }
+    match inventory.shortest_ttl {
+        Some(ttl @ ..COMFORTABLE_TTL) => found.warn(
+            "leases",
+            format!("the shortest TTL is {ttl} s; a longer pause of `move run` ends the way back"),
+            "run it under a supervisor that restarts it at once, or raise that TTL",
+        ),
+        Some(ttl) => found.ok("leases", format!("the shortest TTL is {ttl} s")),
+        None => {}
+    }
+}
+
+fn check_users(auth: &Auth, found: &mut Findings) {
+    let names = |is_affected: fn(&User) -> bool| {
+        let users = auth.users().iter().filter(|(_, user)| is_affected(user));
+        name_keys(users.map(|(name, _)| name))
+    };
+    let is_costly = |user: &User| {
+        let hash = user.password.parse::<bcrypt::HashParts>();
+        hash.is_ok_and(|it| !BCRYPT_COSTS.contains(&it.get_cost()))
+    };
+    if let Some(names) = names(is_costly) {
+        found.fail(
+            "users",
+            format!(
+                "the passwords of {names} have a bcrypt cost above {}",
+                BCRYPT_COSTS.end()
+            ),
+            "lower etcd's --bcrypt-cost, and set them again",
+        );
+    }
+    let all = auth.users().keys().chain(auth.roles().keys());
+    if let Some(names) = name_keys(all.filter(|it| it.len() > Auth::NAME_BYTES_MAX)) {
+        let message = format!("these names exceed {} bytes: {names}", Auth::NAME_BYTES_MAX);
+        found.fail("users", message, "replace those users or roles");
+    }
+    if !auth.is_enabled() {
+        return;
+    }
+    found.warn(
+        "logins",
+        "authentication is on, and tokens end at a switch",
+        "restart the clients that do not log in again after `invalid auth token`",
+    );
+    if let Some(names) = names(|user| user.password.is_empty()) {
+        found.warn(
+            "users",
+            format!("a proxy hides the certificates of the users without a password: {names}"),
+            "give their clients passwords, or use the one-way switch",
+        );
+    }
+}

@@ -1,0 +1,75 @@
+-- Written by `quoratectl move haproxy`. Routes requests as `quoratectl move run` directs.
+--
+-- HAProxy must have one thread. A request then counts in its backend as soon as it has passed
+-- `wait_for_route`, so none is unseen when a hold begins.
+
+local HOLD_SECONDS_MAX = 10
+
+-- "hold", "etcd" or "quorate". A new process may have missed a switch, so it holds.
+local route = "hold"
+
+local random = assert(io.open("/dev/urandom", "rb"))
+local process = string.format("%016x", string.unpack("i8", random:read(8)))
+random:close()
+
+-- Counts the changes. Each names the process and the version, so a delayed one has no effect.
+local version = 0
+
+local function wait_for_route(txn)
+    local deadline = core.now().sec + HOLD_SECONDS_MAX
+    while route == "hold" and core.now().sec < deadline do
+        core.msleep(10)
+    end
+    txn:set_var("txn.store", route)
+end
+
+local function count_requests(kind)
+    local count = 0
+    for name, backend in pairs(core.backends) do
+        if name:match("-" .. kind .. "$") then
+            count = count + backend:get_stats().scur
+        end
+    end
+    return count
+end
+
+local function end_requests()
+    for name, backend in pairs(core.backends) do
+        if name:match("-call$") or name:match("-stream$") then
+            for _, server in pairs(backend.servers) do
+                server:shut_sess()
+            end
+        end
+    end
+end
+
+local function respond(applet, status)
+    local body = string.format(
+        '{"process":"%s","version":%d,"route":"%s","uptime":%d,"calls":%d,"streams":%d,' ..
+        '"name":"%s"}\n',
+        process, version, route, core.get_info().Uptime_sec, count_requests("call"),
+        count_requests("stream"), os.getenv("QUORATE_MOVE_NAME"))
+    applet:set_status(status)
+    applet:add_header("content-type", "application/json")
+    applet:add_header("content-length", #body)
+    applet:start_response()
+    applet:send(body)
+end
+
+-- PUT /PROCESS/VERSION/COMMAND, where the command is a route, or "end".
+local function change(applet)
+    local command = applet.path:match("^/" .. process .. "/" .. version .. "/(%a+)$")
+    if command == "hold" or command == "etcd" or command == "quorate" then
+        route = command
+    elseif command == "end" then
+        end_requests()
+    else
+        return respond(applet, 409)
+    end
+    version = version + 1
+    respond(applet, 200)
+end
+
+core.register_action("wait_for_route", { "http-req" }, wait_for_route)
+core.register_service("change", "http", change)
+core.register_service("report", "http", function(applet) respond(applet, 200) end)
