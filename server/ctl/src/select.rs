@@ -65,6 +65,9 @@ pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
     // Return what can run. Otherwise choose the error or help to show, and note its parser.
     let (error, is_v3) = match (v2, v3) {
         (Ok(v2), _) if selection == Selection::V2 => return invocation(Some(v2), None),
+        (Ok(v2), _) if matches!(v2.command, Some(Command::Move(_))) => {
+            return invocation(Some(v2), None);
+        }
         (Ok(v2), Ok(v3)) => {
             let v2 = keeps_v2(&v2, selection, &arguments).then_some(v2);
             return invocation(v2, Some(v3));
@@ -155,6 +158,14 @@ fn try_parse_v3<T: Parser>(command: clap::Command, arguments: &[OsString]) -> Pa
             return Err(error);
         }
         let reordered = go_flags::commands_first(command.clone(), arguments);
+        // `move` is short for `move-leader` only with a member ID. Otherwise it is our own command.
+        let is_id = |it: &OsString| u64::from_str_radix(&it.to_string_lossy(), 16).is_ok();
+        if arguments.contains(&"move".into())
+            && reordered.get(1).is_some_and(|it| it == "move-leader")
+            && !arguments.iter().skip(1).any(is_id)
+        {
+            return Err(error);
+        }
         try_parse(command, &reordered)
     })
 }

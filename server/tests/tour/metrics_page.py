@@ -45,8 +45,9 @@ RARE = {
     "quorate_peer_messages_dropped_total": ("counter", "queue reason"),
     "quorate_peer_refused_total": ("counter", "by reason"),
 }
-# Strings in the source that look like the name of a metric: labels and a prefix.
-NOT_METRICS = {"grpc_code", "grpc_method", "grpc_service", "grpc_type", "quorate_backup"}
+# Strings in the source that look like the name of a metric: labels and prefixes.
+NOT_METRICS = {"grpc_code", "grpc_method", "grpc_service", "grpc_type"}
+NOT_METRICS |= {"quorate_backup", "quorate_move"}
 # A member's metric goes into the first section whose pattern its name contains.
 SECTIONS = {
     "Process": "^process_|_version$|_build_|^quorate_(log|memory|trace)_|_certificate_",
@@ -54,7 +55,7 @@ SECTIONS = {
     "Storage": "_disk_|_wal_|_checkpoint|_table|_history_|_quota_|_live_|_db_|_backup_|_scrub_"
     "|_value_file",
     "Requests": "^grpc_|_(http|client|duration|health|streamed|logins|denied|audit|busy|rule)_",
-    "Keys, leases and watches": "_mvcc_|_store_|_lease|_auth_|_v[23]_",
+    "Keys, leases and watches": "_mvcc_|_store_|_lease|_lock_|_auth_|_v[23]_",
     "Raft and state": "",
 }
 

@@ -87,7 +87,12 @@ pub(super) fn listen(directory: &Directory) -> Result<UnixListener> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(in_file(&path)(error)),
         Ok(()) | Err(_) => {}
     }
-    let listener = UnixListener::bind(&path).map_err(in_file(&path))?;
+    let listener = UnixListener::bind(&path).map_err(|error| {
+        match error.kind() == ErrorKind::InvalidInput {
+            true => in_file(&path)("too long for a socket; use a relative path"),
+            false => in_file(&path)(error),
+        }
+    })?;
     fs::set_permissions(&path, Permissions::from_mode(0o600)).map_err(in_file(&path))?;
     Ok(listener)
 }

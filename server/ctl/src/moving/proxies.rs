@@ -43,8 +43,8 @@ pub(super) struct Report {
     /// The unary calls and the streams that it is forwarding.
     pub(super) calls: u64,
     pub(super) streams: u64,
-    /// The encoded common name of the certificate that it shows to etcd.
-    pub(super) name: String,
+    /// The encoded common names of its certificates for the stores, separated by a space.
+    pub(super) names: String,
 }
 
 impl Proxies {

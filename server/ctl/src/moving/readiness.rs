@@ -43,9 +43,11 @@ type Check<'a> = (&'static str, LocalBoxFuture<'a, Result<Findings>>);
 
 impl Readiness<'_> {
     pub(super) async fn examine(&self) -> Findings {
-        let phase = self.stores.phase();
+        let (phase, mut all) = (self.stores.phase(), self.check_stores().await);
+        // Most checks would only repeat that a store is down.
+        let has_copy = phase.has_copy() && all.have_passed();
         let mut checks: Vec<Check<'_>> = vec![("proxies", self.check_routes().boxed_local())];
-        if phase.has_copy() {
+        if has_copy {
             checks.extend([
                 ("copy", self.check_copy().boxed_local()),
                 ("etcd", self.check_etcd().boxed_local()),
@@ -55,16 +57,17 @@ impl Readiness<'_> {
         } else if phase == Phase::Fenced {
             checks.push(("etcd", self.check_fence().boxed_local()));
         }
-        if phase.has_copy() && !self.proxies.urls.is_empty() {
+        if has_copy && !self.proxies.urls.is_empty() {
             checks.extend([
                 ("proxies", self.check_addresses().boxed_local()),
                 ("clients", self.check_bypass().boxed_local()),
             ]);
+        } else if has_copy {
+            checks.push(("proxies", self.check_no_proxy().boxed_local()));
         }
         let limited = checks
             .into_iter()
             .map(async |(name, it)| (name, timeout(CHECK_TIMEOUT, it).await));
-        let mut all = Findings::default();
         for (name, result) in join_all(limited).await {
             match result {
                 Ok(Ok(findings)) => all.append(findings),
@@ -77,6 +80,23 @@ impl Readiness<'_> {
 
     fn primary(&self) -> Side {
         self.stores.phase().primary()
+    }
+
+    async fn check_stores(&self) -> Findings {
+        let mut found = Findings::default();
+        let etcd = self.stores.phase().has_copy().then_some(Side::Etcd);
+        let reads = etcd.into_iter().chain([Side::Quorate]).map(async |side| {
+            let revision = timeout(CHECK_TIMEOUT, self.stores.get(side).revision()).await;
+            revision.map_err(|_| Error::new(format!("{side} does not respond")))?
+        });
+        for error in join_all(reads).await.into_iter().filter_map(Result::err) {
+            found.fail(
+                "stores",
+                error,
+                "start it, or restart `move run` with other flags",
+            );
+        }
+        found
     }
 
     async fn check_copy(&self) -> Result<Findings> {
@@ -215,7 +235,8 @@ impl Readiness<'_> {
             found.fail(
                 "members",
                 format!("no URL of {} leads to {names}", primary.label),
-                "restart `move run` with all members in --from and --to",
+                "restart `move run` with all members in --from and --to; if a host is off, switch \
+                 with --force",
             );
         }
         Ok(found)
@@ -247,14 +268,16 @@ impl Readiness<'_> {
 
     async fn check_access(&self) -> Result<Findings> {
         let (mut found, Stores { etcd, quorate, .. }) = (Findings::default(), self.stores);
-        if policy::is_enabled(etcd).await? {
-            let users = etcd.call(pb::AuthUserListRequest {}).await?.users;
+        let primary = self.stores.get(self.primary());
+        if policy::is_enabled(primary).await? {
+            let users = primary.call(pb::AuthUserListRequest {}).await?.users;
             for url in &self.proxies.urls {
-                let name = self.proxies.report(url).await?.name;
-                if let Some(user) = users.iter().find(|it| encode_name(it) == name) {
+                let names = self.proxies.report(url).await?.names;
+                let is_named = |user: &&String| names.split(' ').any(|it| it == encode_name(user));
+                if let Some(user) = users.iter().find(is_named) {
                     found.fail(
                         "access",
-                        format!("every client of {url} has the rights of {user:?} in etcd"),
+                        format!("every client of {url} has the rights of {user:?}"),
                         "run `move haproxy` with a certificate that names no user",
                     );
                 }
@@ -277,7 +300,11 @@ impl Readiness<'_> {
 
     async fn check_routes(&self) -> Result<Findings> {
         let (mut found, urls, primary) = (Findings::default(), &self.proxies.urls, self.primary());
+        let is_finished = self.stores.phase() == Phase::Finished;
         let checks = urls.iter().map(async |url| {
+            if is_finished && is_stopped(url).await {
+                return Ok(());
+            }
             self.proxies.direct(url).await?;
             match self.proxies.settled_report(url).await?.route == primary.to_string() {
                 true => Ok(()),
@@ -294,7 +321,7 @@ impl Readiness<'_> {
                 found.fail("proxies", message, "restart `move run` with --haproxy");
             }
             (0, phase) if phase.has_copy() => found.ok("proxies", "none, so a switch is one-way"),
-            (count @ 1.., _) if found.have_passed() => {
+            (count @ 1.., _) if found.have_passed() && !is_finished => {
                 found.ok("proxies", format!("{count} of {count} route to {primary}"));
             }
             _ => {}
@@ -339,6 +366,18 @@ impl Readiness<'_> {
         Ok(found)
     }
 
+    /// A one-way switch would leave the clients of a proxy with the fenced etcd.
+    async fn check_no_proxy(&self) -> Result<Findings> {
+        let (mut found, members) = (Findings::default(), self.members(Side::Etcd).await?);
+        let urls = members.iter().flat_map(|it| &it.client_ur_ls);
+        let reports = join_all(urls.clone().map(|url| self.proxies.report(url))).await;
+        for (url, _) in urls.zip(reports).filter(|(_, report)| report.is_ok()) {
+            let message = format!("{url} is a proxy, which this process does not direct");
+            found.fail("proxies", message, "restart `move run` with --haproxy");
+        }
+        Ok(found)
+    }
+
     async fn check_bypass(&self) -> Result<Findings> {
         let (mut found, primary, mut excess) = (Findings::default(), self.primary(), u64::MAX);
         for _ in 0..STREAM_COUNTS {
@@ -359,7 +398,8 @@ impl Readiness<'_> {
                 "{primary} has {} beside the proxies",
                 counted(excess, "stream")
             ),
-            "stop the clients of its private ports",
+            "stop the clients of its private ports. etcd also counts closed WebSocket watches \
+             until it restarts; if those are the cause, switch with --force",
         );
         Ok(found)
     }

@@ -21,6 +21,8 @@ pub(super) struct State {
     pub(super) phase: Phase,
     /// A random number, which quorate stores too, so that only one directory directs it.
     pub(super) owner: u64,
+    /// The last epoch that this directory has requested. If quorate has a later one, it is outdated.
+    pub(super) epoch: u64,
     pub(super) etcd_cluster: u64,
     /// The revision at which quorate was restored.
     pub(super) restored: i64,

@@ -72,16 +72,18 @@ impl<'a> Steps<'a> {
     }
 
     /// Like [`Self::run`], but goes on after the optional steps. Returns their first error.
-    pub(super) async fn force(&self, steps: &[Step]) -> Result<Option<Error>> {
+    /// While the old primary is up, its writes must still be copied.
+    pub(super) async fn force(&self, steps: &[Step], is_primary_up: bool) -> Result<Option<Error>> {
         let mut skipped = None;
         for &step in steps {
+            let is_optional = step.is_optional() && !(is_primary_up && step == Step::CatchUp);
             // Once the old primary has failed, clients must not wait for it again and again.
-            let limit = match skipped.is_some() && step.is_optional() {
+            let limit = match skipped.is_some() && is_optional {
                 true => HOLD_MAX / 4,
                 false => HOLD_MAX,
             };
             match self.explain(step, timeout(limit, self.take(step)).await.ok()) {
-                Err(error) if step.is_optional() => skipped = skipped.or(Some(error)),
+                Err(error) if is_optional => skipped = skipped.or(Some(error)),
                 result => result?,
             }
         }
@@ -138,10 +140,13 @@ impl<'a> Steps<'a> {
     async fn await_calls(&self) -> Result<()> {
         loop {
             let reports = self.proxies.held_reports().await?;
-            match reports.iter().map(|it| it.calls).sum::<u64>() {
-                0 => return Ok(()),
-                calls => self.wait_for(&counted(calls, "call")).await,
-            }
+            let mut proxies = self.proxies.urls.iter().zip(reports);
+            let Some((url, busy)) = proxies.find(|(_, report)| report.calls > 0) else {
+                return Ok(());
+            };
+            let calls = counted(busy.calls, "call");
+            self.wait_for(&format!("{calls} at {url}, which --force would end"))
+                .await;
         }
     }
 

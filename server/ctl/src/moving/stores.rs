@@ -1,5 +1,6 @@
 //! The two clusters of a move, and the calls that change their parts in it.
 
+use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,7 @@ use quorate_proto::alarm_request::AlarmAction;
 use quorate_util::random;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
+use tracing::warn;
 use url::Url;
 
 use super::plan::{Phase, Side};
@@ -40,7 +42,10 @@ pub(super) struct Stores {
     pub(super) quorate: Cluster,
     etcd_activity: Activity,
     quorate_activity: Activity,
+    /// The epoch that replayed writes name.
     epoch: Arc<AtomicU64>,
+    /// Like [`State::epoch`], even if that could not be saved.
+    requested_epoch: Cell<u64>,
     pub(super) state: StateFile,
 }
 
@@ -58,6 +63,9 @@ impl Stores {
             quorate.username.clone_from(&etcd.options.username);
         }
         let mut quorate = Cluster::new("quorate", &quorate, advise).await?;
+        if !has_same_user {
+            quorate.inherit_credentials(&etcd);
+        }
         let epoch = Arc::default();
         quorate.replay_in(Arc::clone(&epoch));
         let state = match directory.read()? {
@@ -74,6 +82,7 @@ impl Stores {
             etcd,
             quorate,
             epoch,
+            requested_epoch: Cell::new(state.epoch),
             state: StateFile::new(directory, state),
         })
     }
@@ -105,12 +114,17 @@ impl Stores {
         if found.role() == MoveRole::Finished && self.phase().primary() == Side::Etcd {
             return Err(Error::new(NO_MOVE));
         }
-        if [0, self.state.get().owner].contains(&found.owner) {
-            return Ok(());
+        if ![0, self.state.get().owner].contains(&found.owner) {
+            return Err(Error::new(
+                "a `move run` with another --state-dir directs the cluster at --to",
+            ));
         }
-        Err(Error::new(
-            "a `move run` with another --state-dir directs the cluster at --to",
-        ))
+        if found.epoch > self.requested_epoch.get() {
+            return Err(Error::new(
+                "--state-dir is an outdated copy; use the current one, or a new one with --take-over",
+            ));
+        }
+        Ok(())
     }
 
     /// Also raises the epoch, so that no earlier request of the move can be applied afterwards.
@@ -129,6 +143,11 @@ impl Stores {
                 MoveRole::Unchanged | MoveRole::Copy | MoveRole::Handover | MoveRole::Primary => {}
             }
             let epoch = found.epoch;
+            self.requested_epoch.set(epoch + 1);
+            // A full disk must not keep a switch from being undone.
+            if let Err(error) = self.state.update(|state| state.epoch = epoch + 1) {
+                warn!(%error, "cannot save the state; a restart may need --take-over");
+            }
             found = self.quorate.call(change(role, owner, epoch)).await?;
             if (found.role(), found.owner) == (role, owner) && found.epoch > epoch {
                 self.epoch.store(found.epoch, Ordering::Relaxed);
@@ -208,6 +227,7 @@ async fn first_state(etcd: &Cluster, quorate: &Cluster, takes_over: bool) -> Res
     let mut state = State {
         phase: Phase::Etcd,
         owner: 1 + random::below(u64::MAX),
+        epoch: found.epoch + 1,
         etcd_cluster: source.cluster_id,
         restored: 0,
         confirmed: source.revision.min(target.revision),
@@ -301,7 +321,11 @@ pub(super) const fn advise(kind: ErrorKind, _: bool) -> &'static str {
         ErrorKind::NoUser | ErrorKind::PermissionDenied => {
             "; a move needs the root role, through --username or a certificate"
         }
-        ErrorKind::TooLarge => "; give both stores the same --max-request-bytes",
+        ErrorKind::WrongPassword => {
+            "; if only etcd has a new password, pass that as --from-username, and the old one as \
+             --username"
+        }
+        ErrorKind::TooLarge => "; raise its --max-request-bytes above the other store's",
         ErrorKind::TooManyOps => "; give both stores the same --max-txn-ops",
         ErrorKind::Unimplemented => "; --from needs etcd 3.4 or later, and --to a current quorate",
         ErrorKind::Tls(_) => "; check --ca-file and --cert-file, or their --from-* forms for etcd",

@@ -27,6 +27,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const FENCE: &str = "Raising etcd's CORRUPT alarm, so that it refuses v3 writes. `etcdctl alarm \
     disarm` undoes that, but etcd gets no later write of quorate";
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Planned,
+    /// Ignores obstacles, but loses no write.
+    Forced,
+    /// The old primary is down.
+    Emergency,
+}
+
 pub(super) struct Switch<'a> {
     pub(super) readiness: Readiness<'a>,
     steps: Steps<'a>,
@@ -112,9 +121,9 @@ impl<'a> Switch<'a> {
                  `quoratectl move switch quorate` undoes that",
             ),
         };
-        let mut found = match force {
+        let (mode, mut found) = match force {
             true => self.prepare_to_force(to).await?,
-            false => self.prepare().await?,
+            false => (Mode::Planned, self.prepare().await?),
         };
         if !found.have_passed() {
             client.say("Nothing was changed").await?;
@@ -122,12 +131,14 @@ impl<'a> Switch<'a> {
         }
         // This fails if the operator has canceled the command meanwhile.
         client.say(effect).await?;
-        if let Some(skipped) = self.change(steps, force).await? {
-            found.warn(
+        match self.change(steps, mode).await? {
+            Some(skipped) if mode == Mode::Emergency => found.warn(
                 "switch",
                 format!("the last writes may be lost, and their revisions repeat ({skipped})"),
                 "restart all clients",
-            );
+            ),
+            Some(skipped) => found.warn("switch", skipped, "check `move status` and the clients"),
+            None => {}
         }
         if has_proxies {
             let seconds = self.steps.last_hold().as_secs_f64();
@@ -162,9 +173,19 @@ impl<'a> Switch<'a> {
                 ));
             }
         }
+        if self.phase() == Phase::Quorate {
+            // This notices a write that has just reached etcd.
+            let _ = timeout(PROBE_TIMEOUT, self.readiness.copier.sync(false)).await;
+        }
+        if let Some(reason) = self.readiness.copier.broken() {
+            let fix =
+                "if a client has written to etcd, repeat that in quorate before you delete etcd";
+            found.warn("copy", format!("the copy was broken: {reason}"), fix);
+        }
         client.say(FENCE).await?;
+        let mode = if force { Mode::Forced } else { Mode::Planned };
         let was_fenced = self.phase() == Phase::Fenced;
-        let skipped = self.change(plan::FINISH, force).await?;
+        let skipped = self.change(plan::FINISH, mode).await?;
         if !was_fenced && (has_stopped || skipped.is_some()) {
             found.warn(
                 "etcd",
@@ -215,7 +236,7 @@ impl<'a> Switch<'a> {
     }
 
     /// Refuses only a switch that would make matters worse.
-    async fn prepare_to_force(&self, to: Side) -> Result<Findings> {
+    async fn prepare_to_force(&self, to: Side) -> Result<(Mode, Findings)> {
         let Readiness {
             stores,
             copier,
@@ -254,17 +275,20 @@ impl<'a> Switch<'a> {
             );
             found.warn("copy", message, "keep the data of the other store");
         }
-        Ok(found)
+        match is_primary_up {
+            true => Ok((Mode::Forced, found)),
+            false => Ok((Mode::Emergency, found)),
+        }
     }
 
-    /// Makes a change, or undoes it. Returns the error that `force` has overridden, if any.
-    async fn change(&self, steps: &[plan::Step], force: bool) -> Result<Option<Error>> {
+    /// Makes a change, or undoes it. Returns the error that `mode` has overridden, if any.
+    async fn change(&self, steps: &[plan::Step], mode: Mode) -> Result<Option<Error>> {
         self.is_settled.set(false);
-        let outcome = match force {
-            true => self.steps.force(steps).await,
-            false => self.steps.run(steps).await.map(|()| None),
+        let outcome = match mode {
+            Mode::Forced | Mode::Emergency => self.steps.force(steps, mode == Mode::Forced).await,
+            Mode::Planned => self.steps.run(steps).await.map(|()| None),
         };
-        if force && outcome.is_ok() {
+        if mode != Mode::Planned && outcome.is_ok() {
             self.readiness.copier.on_forced_switch();
         }
         let (settled, primary) = (self.settle().await, self.phase().primary());
@@ -292,13 +316,16 @@ impl<'a> Switch<'a> {
         self.settle().await?;
         if self.phase() == Phase::Fenced && self.readiness.stores.has_etcd_stopped().await {
             info!("etcd has stopped, so the move finishes, and leases expire again");
-            self.change(plan::FINISH, false).await?;
+            self.change(plan::FINISH, Mode::Planned).await?;
         }
         Ok(())
     }
 
     async fn describe_result(&self, mut found: Findings) -> Findings {
         self.describe_phase(&mut found);
+        if self.phase() == Phase::Finished {
+            return found;
+        }
         for url in &self.readiness.proxies.urls {
             if let Err(error) = self.readiness.proxies.direct(url).await {
                 found.fail("proxies", error, "start it; `move run` then directs it");

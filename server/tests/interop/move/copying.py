@@ -171,6 +171,7 @@ def a_planted_difference_refuses_the_switch(server, etcd):
             put(client, "planted", "same")
         move.process.start()
         move.refuses("etcd", "etcd has a revision 3 of its own")
+        assert "revision 3 of its own" in move.command("finish").stdout
 
 
 def a_compaction_that_overtakes_the_copy_breaks_it(server, etcd):

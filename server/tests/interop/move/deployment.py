@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import json
+import os
 import ssl
 from pathlib import Path
 
@@ -54,7 +55,7 @@ class Move(contextlib.ExitStack):
         super().__init__()
         self.server, self.size, self.scheme = server, size, "https" if tls else "http"
         self.directory, self.proxies = new_directory(), []
-        self.state = f"--state-dir={self.directory}/state"
+        self.state = f"--state-dir={self.directory}/quorate-move"
         self.public = [free_url(self.scheme) for _ in range(size * proxies)]
         self.controls = [f"127.0.0.1:{free_port()}" for _ in self.public]
         self.endpoints = ",".join(self.public)
@@ -132,7 +133,9 @@ class Move(contextlib.ExitStack):
         self.process = self.enter_context(Process(*command))
 
     def command(self, *arguments, **options):
-        return self.ctl("move", *arguments, self.state, **options)
+        # With this variable, `move` could also abbreviate etcdctl's `move-leader`.
+        variables = os.environ | {"ETCDCTL_API": "3"}
+        return self.ctl("move", *arguments, env=variables, cwd=self.directory, **options)
 
     def status(self):
         return json.loads(self.command("status", "--json", succeeds=None).stdout or "{}")

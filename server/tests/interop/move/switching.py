@@ -1,17 +1,30 @@
 """Switches keep their promises to clients, and survive a crash at each step."""
 
 import itertools
+import signal
+import socket
 import ssl
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from copying import put
 from deployment import Clients, Move
 from interop.etcd.workload import ALL, Client
 from interop.kubernetes.apiserver import ApiServer, config_map, name_of, version_of
-from launcher import TIMEOUT, Process, b64, equal, eventually, open_stream, request
+from launcher import (
+    TIMEOUT,
+    Process,
+    b64,
+    equal,
+    eventually,
+    new_directory,
+    open_stream,
+    request,
+    run,
+)
 
 OTHER = {"etcd": "quorate", "quorate": "etcd"}
 
@@ -61,7 +74,8 @@ def a_proxy_gives_no_client_more_rights(server, etcd):
         equal(request("GET", f"https://{move.controls[0]}/quorate-move", tls=app).status, 403)
         for store in "quorate", "etcd":
             move.switch(store)
-            move.etcdctl(move, "put", "a", store, succeeds=False)
+            denied = move.etcdctl(move, "put", "a", store, succeeds=False)
+            assert "permission denied" in denied.stderr, denied
             move.etcdctl(move, "put", "a", store, "--user=root:secret")
         move.etcdctl(move.etcd, "user", "add", "proxy:secret")
         move.refuses("quorate", "has the rights of")
@@ -82,6 +96,42 @@ def a_client_or_a_url_beside_the_proxies_refuses_the_switch(server, etcd):
         move.controls.pop()
         move.follow()
         move.refuses("quorate", f"advertises {move.public[1]}")
+        move.process.stop()
+        move.controls.pop()
+        move.follow()
+        move.refuses("quorate", "does not direct")
+        run(*move.proxies[0].command, succeeds=False)
+
+
+def clients_that_stall_or_leave_do_not_block_a_switch(server, etcd):
+    with Move(server, etcd) as move:
+        move.start()
+        url, create = f"{move.endpoints}/v3/watch", {"create_request": ALL}
+        open_stream("POST", url, create).close()
+        report = f"{move.endpoints}/quorate-move"
+        eventually("the end of the watch", lambda: request("GET", report).json()["streams"] == 0)
+        upload = socket.create_connection(("127.0.0.1", urlsplit(url).port))
+        move.enter_context(upload)
+        upload.sendall(b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n{")
+        for primary, store in (move.etcd, "quorate"), (move.quorate, "etcd"):
+            move.enter_context(open_stream("POST", url, create))
+            for _ in range(15):
+                put(Client(primary), "unread", "v" * 1_000_000)
+            move.ready()
+            move.switch(store)
+
+
+def a_frozen_member_does_not_keep_a_watch(server, etcd):
+    with Move(server, etcd, 3) as move:
+        move.start()
+        command = [Path(etcd).with_name("etcdctl"), f"--endpoints={move.public[0]}", "watch"]
+        watch = move.enter_context(Process(*command, "--rev=1", "a"))
+        move.etcdctl(move, "put", "a", "before")
+        watch.expect("before")
+        move.etcd.members[0].child.send_signal(signal.SIGSTOP)
+        move.etcd.members[1].wait_ready()
+        move.etcd.members[1].call("kv/put", key=b64("a"), value=b64("after"))
+        watch.expect("after")
 
 
 def a_canceled_lock_call_leaves_no_key(server, etcd):
@@ -113,9 +163,13 @@ def a_forced_switch_leaves_a_dead_quorate(server, etcd):
         equal(move.etcdctl(move, "put", "a", "new", "--prev-kv").stdout, "OK\na\nkept\n")
         move.quorate.members[0].start()
         move.ready()
+        run("cp", "-a", "quorate-move", "outdated", cwd=move.directory)
         move.switch("quorate")
 
-        first, move.state = move.process, f"--state-dir={move.directory}/second"
+        outdated = move.command("run", *move.stores, "--state-dir=outdated", succeeds=False)
+        assert "outdated copy" in outdated.stderr, outdated
+        first, move.directory = move.process, new_directory()
+        move.state = f"--state-dir={move.directory}/quorate-move"
         assert "--take-over" in move.command("run", *move.stores, succeeds=False).stderr
         move.follow("--take-over", "--listen-metrics=127.0.0.1:0")
         equal(first.child.wait(TIMEOUT), 1)
@@ -127,6 +181,8 @@ def a_forced_switch_leaves_a_dead_quorate(server, etcd):
         move.proxies[0].stop()
         move.proxies[0].start()
         eventually("v2", lambda: request("PUT", f"{move.endpoints}/v2/keys/b", "value=1").ok())
+        move.proxies[0].stop()
+        assert move.ready()["finished"]
 
 
 def a_client_left_on_etcd_neither_writes_nor_shares_a_lock(server, etcd):
@@ -212,6 +268,8 @@ def kills_at_every_step(server, etcd):
 CASES = [
     a_proxy_gives_no_client_more_rights,
     a_client_or_a_url_beside_the_proxies_refuses_the_switch,
+    clients_that_stall_or_leave_do_not_block_a_switch,
+    a_frozen_member_does_not_keep_a_watch,
     a_canceled_lock_call_leaves_no_key,
     a_forced_switch_leaves_a_dead_quorate,
     a_client_left_on_etcd_neither_writes_nor_shares_a_lock,

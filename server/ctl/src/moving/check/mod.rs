@@ -101,6 +101,7 @@ async fn check_members(etcd: &Cluster, found: &mut Findings) -> Result<Vec<Strin
     };
     match versions.iter().any(is_old) {
         true => found.fail("members", message, "upgrade etcd to 3.4 or later"),
+        false if urls.is_empty() => {}
         false => found.ok("members", message),
     }
     for alarm in alarms(etcd).await? {

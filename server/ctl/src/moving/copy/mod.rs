@@ -220,6 +220,7 @@ impl<'a> Copier<'a> {
         let stores = self.stores;
         stores.identify_etcd().await?;
         let role = stores.read_role().await?;
+        stores.check_owner(&role)?;
         if primary == Side::Etcd {
             if (role.role(), role.owner) == (pb::MoveRole::Copy, 0) {
                 self.adopt(role.header.unwrap_or_default().revision)?;

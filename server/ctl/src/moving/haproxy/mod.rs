@@ -75,19 +75,17 @@ struct Links {
 impl Haproxy {
     pub(super) async fn run(self, options: &Options) -> Result<()> {
         let etcd = self.credentials.or_global(&self.from, options);
-        let name = certificate_name(&etcd)?;
+        let quorate = with_endpoints(options, &self.to);
+        let names = [certificate_name(&etcd)?, certificate_name(&quorate)?];
+        let names = names.map(|it| encode_name(&it)).join(" ");
         let mut links = Links {
             directory: path::absolute(&self.out).map_err(in_file(&self.out))?,
             wanted: Vec::new(),
         };
-        let mut text = HEADING.to_owned() + &self.frontends(&etcd, &name, &mut links)?;
+        let mut text = HEADING.to_owned() + &self.frontends(&etcd, &names, &mut links)?;
         text += &self.backends(Side::Etcd, &etcd, &mut links)?;
-        text += &self.backends(
-            Side::Quorate,
-            &with_endpoints(options, &self.to),
-            &mut links,
-        )?;
-        self.check_access(&etcd, &name).await?;
+        text += &self.backends(Side::Quorate, &quorate, &mut links)?;
+        self.check_access(&etcd, &quorate).await?;
 
         let file = self.out.join("haproxy.cfg");
         if fs::exists(&file)? && !fs::read(&file)?.starts_with(HEADING.as_bytes()) {
@@ -113,24 +111,17 @@ impl Haproxy {
     }
 
     /// Fails if the proxy would admit clients that etcd refuses.
-    async fn check_access(&self, etcd: &Options, name: &str) -> Result<()> {
+    async fn check_access(&self, etcd: &Options, quorate: &Options) -> Result<()> {
         // etcd may not have moved to its private ports yet.
         let urls = format!("{},{}", self.from, self.listen.join(","));
         let mut options = with_endpoints(&etcd.anonymous(), &urls);
         options.pin = None;
         let cluster = Cluster::new("etcd", &options, advise).await?;
-        let request = pb::AuthUserGetRequest { name: name.into() };
         if policy::checks_logins(&cluster).await? {
-            match cluster.retry(request).await {
-                Ok(_) => {
-                    return Err(Error::new(format!(
-                        "the proxy's certificate names the user {name:?}, whose rights every \
-                         client would get; pass one that names no user as --cert-file"
-                    )));
-                }
-                Err(error)
-                    if error.kind.is_denial() || error.kind == v3::ErrorKind::NameNotFound => {}
-                Err(error) => return Err(cluster.explain(&error)),
+            check_no_user(&cluster).await?;
+            if quorate.cert_file != etcd.cert_file {
+                check_no_user(&Cluster::new("quorate", &quorate.anonymous(), advise).await?)
+                    .await?;
             }
             errln!(
                 "Warning: behind the proxy, clients must log in with a password. If any relies on \
@@ -146,7 +137,7 @@ impl Haproxy {
         Ok(())
     }
 
-    fn frontends(&self, etcd: &Options, name: &str, links: &mut Links) -> Result<String> {
+    fn frontends(&self, etcd: &Options, names: &str, links: &mut Links) -> Result<String> {
         let pair = self
             .server_cert_file
             .as_ref()
@@ -190,7 +181,7 @@ impl Haproxy {
             }
         };
         Ok(include_str!("template.cfg")
-            .replace("{name}", &encode_name(name))
+            .replace("{names}", names)
             .replace("{script}", &quoted(&links.directory.join(SCRIPT))?)
             .replace("{listen}", &binds.join("\n    bind "))
             .replace("{control}", &control)
@@ -248,6 +239,14 @@ impl Haproxy {
                     "" => " check inter 2s fall 3 rise 1".to_owned(),
                     _ => format!(" track {store}/m{number}"),
                 };
+                // The proxy answers a client's pings itself, so only it can notice a frozen member.
+                if suffix.ends_with("stream") {
+                    text += " on-marked-down shutdown-sessions";
+                }
+                // A watch that is not read would block its client's other streams on a connection.
+                if suffix == "-grpc-stream" {
+                    text += " max-reuse 0";
+                }
                 text += "\n";
             }
         }
@@ -279,6 +278,23 @@ impl Links {
             .map_err(in_file(link))?;
         }
         Ok(())
+    }
+}
+
+/// Fails if the certificate with which `store` is reached names one of its users.
+async fn check_no_user(store: &Cluster) -> Result<()> {
+    let name = certificate_name(&store.options)?;
+    // Every user may read their own roles.
+    match store
+        .retry(pb::AuthUserGetRequest { name: name.clone() })
+        .await
+    {
+        Ok(_) => Err(Error::new(format!(
+            "the proxy's certificate names the user {name:?}, whose rights every client would get; \
+             pass one that names no user as --cert-file"
+        ))),
+        Err(error) if error.kind.is_denial() || error.kind == v3::ErrorKind::NameNotFound => Ok(()),
+        Err(error) => Err(store.explain(&error)),
     }
 }
 

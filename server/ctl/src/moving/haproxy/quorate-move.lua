@@ -1,6 +1,6 @@
 -- Written by `quoratectl move haproxy`. Routes requests as `quoratectl move run` directs.
 --
--- HAProxy must have one thread. A request then counts in its backend as soon as it has passed
+-- HAProxy must have one thread. A request then counts at its server as soon as it has passed
 -- `wait_for_route`, so none is unseen when a hold begins.
 
 local HOLD_SECONDS_MAX = 10
@@ -27,7 +27,10 @@ local function count_requests(kind)
     local count = 0
     for name, backend in pairs(core.backends) do
         if name:match("-" .. kind .. "$") then
-            count = count + backend:get_stats().scur
+            -- The backend itself also counts a finished response that its client does not read.
+            for _, server in pairs(backend.servers) do
+                count = count + server:get_stats().scur
+            end
         end
     end
     return count
@@ -46,9 +49,9 @@ end
 local function respond(applet, status)
     local body = string.format(
         '{"process":"%s","version":%d,"route":"%s","uptime":%d,"calls":%d,"streams":%d,' ..
-        '"name":"%s"}\n',
+        '"names":"%s"}\n',
         process, version, route, core.get_info().Uptime_sec, count_requests("call"),
-        count_requests("stream"), os.getenv("QUORATE_MOVE_NAME"))
+        count_requests("stream"), os.getenv("QUORATE_MOVE_NAMES"))
     applet:set_status(status)
     applet:add_header("content-type", "application/json")
     applet:add_header("content-length", #body)
