@@ -24,6 +24,8 @@ pub(super) struct State {
     /// The last epoch that this directory has requested. If quorate has a later one, it is outdated.
     pub(super) epoch: u64,
     pub(super) etcd_cluster: u64,
+    /// The URLs of its members at a one-way switch. A mistyped one would seem to have stopped.
+    pub(super) fenced_urls: Vec<String>,
     /// The revision at which quorate was restored.
     pub(super) restored: i64,
     /// Both stores are known to have the same events through this revision.

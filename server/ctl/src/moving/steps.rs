@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
 
 use super::copy::Copier;
-use super::plan::{Side, Step};
+use super::plan::{Phase, Side, Step};
 use super::proxies::Proxies;
 use super::renewal::Renewal;
 use super::stores::Stores;
@@ -102,6 +102,9 @@ impl<'a> Steps<'a> {
         match step {
             Step::Save(phase) => self.stores.state.update(|state| {
                 (state.phase, state.confirmed) = (phase, self.copier.copied());
+                if phase == Phase::Fenced {
+                    state.fenced_urls = self.stores.etcd.client.urls().to_vec();
+                }
             })?,
             Step::Role(role) => self.stores.set_role(role).await?,
             Step::StartRenewing => self.renewal.start(),

@@ -186,7 +186,14 @@ impl Stores {
 
     /// Whether every member of etcd refuses connections.
     pub(super) async fn has_etcd_stopped(&self) -> bool {
-        let members = self.etcd.client.urls().iter().map(|url| is_stopped(url));
+        let fenced = self.state.get().fenced_urls;
+        let members = self
+            .etcd
+            .client
+            .urls()
+            .iter()
+            .chain(&fenced)
+            .map(|url| is_stopped(url));
         join_all(members).await.into_iter().all(|it| it)
     }
 
@@ -229,6 +236,7 @@ async fn first_state(etcd: &Cluster, quorate: &Cluster, takes_over: bool) -> Res
         owner: 1 + random::below(u64::MAX),
         epoch: found.epoch + 1,
         etcd_cluster: source.cluster_id,
+        fenced_urls: Vec::new(),
         restored: 0,
         confirmed: source.revision.min(target.revision),
         broken: None,

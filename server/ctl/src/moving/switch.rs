@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard, Notify};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::control::Connection;
@@ -17,6 +17,9 @@ use crate::error::{Error, Result};
 use crate::follower::leases;
 
 const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// etcd has stopped, and not just restarted, once it has refused connections for this long.
+const STOPPED_MIN: Duration = Duration::from_secs(30);
 
 /// A thorough sync may download a snapshot of etcd 3.4.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
@@ -74,11 +77,11 @@ impl<'a> Switch<'a> {
     }
 
     pub(super) async fn keep_settling(&self) -> Infallible {
-        let mut has_warned = false;
+        let (mut has_warned, mut etcd_seen_at) = (false, Instant::now());
         loop {
             if let Ok(_turn) = self.turn.try_lock() {
                 let result = tokio::select! {
-                    result = self.settle_or_finish() => result,
+                    result = self.settle_or_finish(&mut etcd_seen_at) => result,
                     () = self.wants_turn.notified() => Ok(()),
                 };
                 if let (Err(error), false) = (&result, has_warned) {
@@ -211,7 +214,7 @@ impl<'a> Switch<'a> {
             Phase::Fenced => found.warn(
                 "move",
                 "quorate serves, but expires no lease, because clients may hold locks in etcd",
-                "point the clients at quorate now, and then stop all members of etcd",
+                "point the clients at quorate now, then stop etcd for good, and run `move finish`",
             ),
             Phase::Finished => found.ok(
                 "move",
@@ -312,9 +315,15 @@ impl<'a> Switch<'a> {
         Ok(())
     }
 
-    async fn settle_or_finish(&self) -> Result<()> {
-        self.settle().await?;
-        if self.phase() == Phase::Fenced && self.readiness.stores.has_etcd_stopped().await {
+    async fn settle_or_finish(&self, etcd_seen_at: &mut Instant) -> Result<()> {
+        if !self.is_settled() {
+            let settled = self.settle().await;
+            *etcd_seen_at = Instant::now();
+            return settled;
+        }
+        if self.phase() != Phase::Fenced || !self.readiness.stores.has_etcd_stopped().await {
+            *etcd_seen_at = Instant::now();
+        } else if etcd_seen_at.elapsed() >= STOPPED_MIN {
             info!("etcd has stopped, so the move finishes, and leases expire again");
             self.change(plan::FINISH, Mode::Planned).await?;
         }

@@ -194,17 +194,23 @@ def a_client_left_on_etcd_neither_writes_nor_shares_a_lock(server, etcd):
             command = [etcdctl, f"--endpoints={store.endpoints}", "lock", "--ttl=3", "shared"]
             return move.enter_context(Process(*command))
 
+        move.etcd.call("lease/grant", TTL=600)
         contend(move.etcd).expect("shared/")
         move.switch("quorate")
         for member in move.etcd.members:
             assert "corrupt" in member.send("POST", "/v3/kv/put", {"key": b64("a")}).text
         waiter = contend(move.quorate)
         move.quorate.leader().stop()
+        move.etcd.stop()
+        time.sleep(1)
+        for member in move.etcd.members:
+            member.start()
+        move.etcd.leader()
         time.sleep(9)
         assert "still running in etcd" in move.command("finish", succeeds=False).stderr
         assert "shared/" not in waiter.output()
         move.etcd.stop()
-        waiter.expect("shared/")
+        waiter.expect("shared/", 2 * TIMEOUT)
         assert move.ready()["finished"]
 
 

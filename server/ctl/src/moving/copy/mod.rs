@@ -4,6 +4,7 @@
 //! compares them. Between two batches, a *sync* copies what has no revision: leases, users and
 //! compactions.
 
+mod chain;
 mod fault;
 mod feed;
 mod large_revision;

@@ -13,6 +13,7 @@ use quorate_proto as pb;
 use quorate_proto::request_op::Request;
 use tokio::sync::watch;
 
+use super::chain;
 use super::fault::Fault;
 use super::feed::Feed;
 use super::large_revision;
@@ -27,9 +28,6 @@ use crate::moving::plan::Side;
 const WAVE_MAX: usize = 512;
 const WAVE_BYTES: usize = 512 << 10;
 
-/// A wave has twice as many transactions as succeeded in the last one, plus these.
-const WAVE_GROWTH: usize = 4;
-
 pub(super) struct Replay<'a> {
     /// The side of the copy.
     side: Side,
@@ -40,6 +38,7 @@ pub(super) struct Replay<'a> {
     /// The next revisions.
     pending: VecDeque<Revision>,
     witness: Witness,
+    /// Grows while waves succeed, and shrinks to the part that did otherwise.
     wave_max: usize,
 }
 
@@ -174,13 +173,15 @@ impl<'a> Replay<'a> {
             let response = self.copy.client.call(pb::ReplayRequest { txns }).await?;
             return Ok(response.revisions);
         }
-        let results = join_all(txns.into_iter().map(|txn| self.send_one(txn))).await;
-        results.into_iter().collect()
+        let results = join_all(chain::join(txns).into_iter().map(|it| self.send_one(it))).await;
+        let mut revisions = results.into_iter().collect::<Result<Vec<_>, _>>()?;
+        revisions.sort_by_key(|&it| (it == 0, it));
+        Ok(revisions)
     }
 
     async fn send_one(&self, txn: pb::TxnRequest) -> Result<i64, CallError> {
         let response = self.copy.client.call(txn).await?;
-        let header = response.header.filter(|_| response.succeeded);
+        let header = response.header.filter(|_| chain::has_applied(&response));
         Ok(header.map_or(0, |it| it.revision))
     }
 
@@ -222,10 +223,9 @@ impl<'a> Replay<'a> {
             .take_while(|(result, it)| **result == it.number)
             .count();
         self.confirm(applied);
-        let grown = 2 * applied + WAVE_GROWTH;
         self.wave_max = match applied == results.len() {
-            true => self.wave_max.max(grown).min(WAVE_MAX),
-            false => grown.min(WAVE_MAX),
+            true => (self.wave_max + applied.div_ceil(4)).min(WAVE_MAX),
+            false => applied.max(results.len() / 2).max(1),
         };
         if applied > 0 && results[applied..].iter().all(|it| *it == 0) {
             return Ok(());

@@ -16,6 +16,7 @@ use url::{Host, Url};
 use super::plan::Side;
 use super::stores::advise;
 use crate::atomic_file::{AtomicFile, in_file};
+use crate::client::{Client, Request};
 use crate::error::{Error, Result};
 use crate::follower::cluster::Cluster;
 use crate::follower::credentials::{SourceCredentials, with_endpoints};
@@ -128,6 +129,13 @@ impl Haproxy {
                  the name in its certificate, use the one-way switch instead"
             );
         }
+        let version = Client::new(&options).await?;
+        if let Err(error) = version.execute(Request::get("/version")).await {
+            return Err(Error::new(format!(
+                "the proxy's health check would fail ({error}); start etcd without \
+                 --listen-client-http-urls"
+            )));
+        }
         let policy = Policy::new(&[]).with_transport(&options).await?;
         if policy.needs_certificate && self.trusted_ca_file.is_none() {
             return Err(Error::new(
@@ -148,6 +156,12 @@ impl Haproxy {
         let mut binds = Vec::new();
         for url in &self.listen {
             let (url, address) = parse(url)?;
+            let mut resolved = url.socket_addrs(|| None).into_iter().flatten();
+            if !is_loopback(&url) && resolved.any(|it| it.ip().is_loopback()) {
+                errln!(
+                    "Warning: {address} is loopback here; give --listen and --haproxy an IP address"
+                );
+            }
             binds.push(match (url.scheme(), &certificate, &self.trusted_ca_file) {
                 ("http", _, None) => address,
                 ("http", _, Some(_)) if is_loopback(&url) => address,
