@@ -58,7 +58,7 @@ struct Open {
     due: Instant,
     attempts: u32,
     outcome: WriteOutcome,
-    /// Whether it was queued because this member led and was throttling writes.
+    /// Whether it was queued because this member led and was throttling or pacing writes.
     is_throttled: bool,
 }
 

@@ -54,6 +54,7 @@ impl Replica {
         // For a slow checkpoint or a peer that catches up, the write may have to wait in the queue.
         if is_new_data && let Some(due) = self.raft.delay_write(now, &command) {
             self.forward(request, command);
+            self.forwards.mark_throttled(request);
             return self.forwards.refused(request, due);
         }
         match self.raft.propose(now, payload) {

@@ -86,6 +86,8 @@ fn write(cluster: &mut Cluster, leader: usize) -> Verdict {
 
 #[cfg(test)]
 mod tests {
+    use quorate_core::RequestError;
+
     use super::*;
     use crate::rng::{Purpose, Seed};
 
@@ -97,8 +99,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_burst_waits_little_while_the_backlog_has_room() {
+    /// One member, whose slow checkpoints pace its writes by the end of two bursts.
+    fn after_two_bursts() -> Cluster {
         let mut draw = Seed::new(0).draw(Purpose::Options, 0, 0);
         let config = Config {
             checkpoint_bytes: BACKLOG_BYTES / 64,
@@ -119,6 +121,30 @@ mod tests {
                 assert!(cluster.now.since(arrival) < Duration::from_secs(2));
             }
         }
-        assert!(cluster.members[0].replica.is_paced());
+        cluster
+    }
+
+    #[test]
+    fn a_burst_waits_little_while_the_backlog_has_room() {
+        assert!(after_two_bursts().members[0].replica.is_paced());
+    }
+
+    #[test]
+    fn a_paced_write_that_is_canceled_reports_overload() {
+        let mut cluster = after_two_bursts();
+        let (arrival, last) = (cluster.now + LATENCY, RequestId(220));
+        for id in 200..=last.0 {
+            cluster.deliver(0, arrival, call(RequestId(id), put("/key", 0)));
+        }
+        cluster.deliver(0, arrival, Input::Cancel { request: last });
+        loop {
+            for output in cluster.step().unwrap().1 {
+                if let Output::Reply { request, result } = output
+                    && request == last
+                {
+                    return assert_eq!(result.err(), Some(RequestError::Busy));
+                }
+            }
+        }
     }
 }
