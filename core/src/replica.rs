@@ -5,6 +5,7 @@
 //! [crate's documentation](crate) has an example.
 
 mod budget;
+mod builder;
 mod checkpoint;
 mod checkpoint_pace;
 mod cluster;
@@ -41,6 +42,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 use budget::Budget;
+pub use builder::ReplicaBuilder;
 use checkpoint::Schedule;
 use cluster::ClusterView;
 pub use compaction::AutoCompaction;
@@ -99,6 +101,24 @@ pub struct RecoveredState {
     pub seed: u64,
 }
 
+impl RecoveredState {
+    /// The state of a member that has written nothing yet.
+    #[must_use]
+    pub fn empty(bootstrap: BootstrapRecord, node: NodeId, seed: u64) -> Self {
+        Self {
+            birth: bootstrap,
+            node,
+            hard_state: HardState::default(),
+            store: Store::new(),
+            log_start: LogId::ZERO,
+            entries: Vec::new(),
+            persisted: WriteSeq::ZERO,
+            held: None,
+            seed,
+        }
+    }
+}
+
 /// The state machine of one cluster member. It makes all decisions and does no I/O.
 ///
 /// Invariants:
@@ -149,7 +169,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Opens an initial member that never raises the cluster format.
+    /// Opens an initial member that stays in cluster format 1, and has an empty [`Policy`]. For
+    /// production's behavior, use [`Self::builder`].
     ///
     /// # Panics
     /// If `recovered` is inconsistent. Recovery must refuse such a data directory.
@@ -160,7 +181,7 @@ impl Replica {
         Self::with_cluster(config, recovered, options, now)
     }
 
-    /// Opens a member from the state that recovery found on its disk.
+    /// Opens a member with an empty [`Policy`]. For production's behavior, use [`Self::builder`].
     ///
     /// # Panics
     /// If `recovered` contradicts itself, or neither it nor the ticket names this member.

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::Replica;
 use quorate_core::membership::ClusterOptions;
-use quorate_core::replica::Input;
 use quorate_core::snapshot::TransferLimits;
 use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_storage::disk::Disk;
@@ -316,17 +315,12 @@ fn run(
             let mut cluster = ClusterOptions::new(cluster_secret());
             cluster.format_max = peers.format_max();
             cluster.ticket = recovered.ticket;
-            let mut replica = Replica::with_cluster(
-                options.core.clone(),
-                recovered.opening,
-                cluster,
-                clock.now(),
-            );
+            let replica = Replica::builder(recovered.opening, cluster)
+                .config(options.core.clone())
+                .policy(policy(options, extended))
+                .purged(data_dir.purged())
+                .start(clock.now());
             shared.membership.store(Arc::clone(replica.membership()));
-            replica.handle_input(clock.now(), Input::SetPolicy(policy(options, extended)));
-            if let Some(index) = data_dir.purged() {
-                replica.handle_input(clock.now(), Input::Purged { index });
-            }
             let inbox = Arc::clone(&shared.inbox);
             let receiver =
                 Receiver::new(storage.incoming, Arc::clone(&inbox), transfer.read_timeout);

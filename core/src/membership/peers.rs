@@ -44,7 +44,7 @@ impl JoinTicket {
     }
 }
 
-/// Options for [`Replica::with_cluster`](crate::Replica::with_cluster).
+/// Options for [`Replica::builder`](crate::Replica::builder).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClusterOptions {

@@ -33,7 +33,7 @@ const APPLY_BACKLOG_BYTES: usize = 64 << 20;
 /// Members retry them once per interval.
 const RENEWAL_RETRY_HEARTBEATS: u32 = 3;
 
-/// Behavior that a driver opts into. The default enables nothing; servers use
+/// Behavior that a driver opts into. The default enables nothing; [`Replica::builder`] starts from
 /// [`production`](Self::production).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

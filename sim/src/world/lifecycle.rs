@@ -124,12 +124,11 @@ impl Simulation {
             .nodes
             .versions
             .select(&self.roster, node_index, &recovered);
-        let mut replica =
-            Replica::with_cluster(self.ctx.options.config.clone(), recovered, options, local);
-        replica.handle_input(local, Input::SetPolicy(self.policy(node_index)));
-        if let Some(index) = self.storages[node_index].layout().purged() {
-            replica.handle_input(local, Input::Purged { index });
-        }
+        let replica = Replica::builder(recovered, options)
+            .config(self.ctx.options.config.clone())
+            .policy(self.policy(node_index))
+            .purged(self.storages[node_index].layout().purged())
+            .start(local);
         let is_purging = replica.purge_stage() != PurgeStage::Done;
         self.checks.cover_if(is_purging, CoverageMark::PurgeResumed);
         self.coverage.on_start(node_index, &replica);

@@ -6,11 +6,8 @@ use std::num::NonZeroUsize;
 
 use quorate_core::membership::{ClusterFormat, ClusterOptions, ClusterSecret};
 use quorate_core::replica::{Input, Output};
-use quorate_core::store::Store;
 use quorate_core::wal::LogPurge;
-use quorate_core::{
-    Config, Duration, HardState, Instant, LogId, NodeId, Policy, RecoveredState, Replica, WriteSeq,
-};
+use quorate_core::{Config, Duration, Instant, NodeId, Policy, RecoveredState, Replica};
 
 use crate::check::{Verdict, Violation, ensure};
 use crate::rng::Draw;
@@ -82,21 +79,12 @@ impl Cluster {
         };
         let (record, now) = (bootstrap_record(members), Instant::default());
         let members = record.nodes().map(|(node, _)| {
-            let recovered = RecoveredState {
-                birth: record.clone(),
-                node,
-                hard_state: HardState::default(),
-                store: Store::new(),
-                log_start: LogId::ZERO,
-                entries: Vec::new(),
-                persisted: WriteSeq::ZERO,
-                held: None,
-                seed: draw.next_u64(),
-            };
-            let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
-            options.format_max = ClusterFormat::MAX;
-            let mut replica = Replica::with_cluster(config.clone(), recovered, options, now);
-            replica.handle_input(now, Input::SetPolicy(policy(&config)));
+            let recovered = RecoveredState::empty(record.clone(), node, draw.next_u64());
+            let options = ClusterOptions::new(ClusterSecret([0; 32]));
+            let mut replica = Replica::builder(recovered, options)
+                .config(config.clone())
+                .policy(policy(&config))
+                .start(now);
             for (peer, identity) in record.nodes().filter(|&(peer, _)| peer != node) {
                 let connected = Input::PeerConnected {
                     peer,
