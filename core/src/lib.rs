@@ -4,11 +4,86 @@
 //! everything else enters as an [`Input`](replica::Input) and leaves as an
 //! [`Output`](replica::Output). The simulator therefore runs the same code as production.
 //!
+//! # Getting started
+//!
+//! | Type | Purpose |
+//! |---|---|
+//! | [`Replica`] | One member of a cluster. [`Replica::builder`] starts it |
+//! | [`RecoveredState`] | The contents of its disk, from which it starts |
+//! | [`Input`](replica::Input) | A request, a message, a completed write, or a timer |
+//! | [`Output`](replica::Output) | A write to sync, a message to send, or a reply |
+//! | [`Wal`](wal::Wal) | Stores those writes, and recovers them after a crash |
+//!
+//! A *driver* passes an input, and carries out the outputs. It also passes
+//! [`Deadline`](replica::Input::Deadline) when [`Replica::deadline`] is reached. Below, a
+//! one-member cluster elects itself and commits a v3 put, for which it needs no timer. The example
+//! `cluster` adds two members, timers, a compare-and-swap, a TTL, a watch and a crash.
+//!
+//! ```
+//! use quorate_core::membership::{ClusterOptions, ClusterSecret};
+//! use quorate_core::replica::{Input, Output, Replica, ReplyBody};
+//! use quorate_core::store::{HistoryLost, v3};
+//! use quorate_core::*;
+//!
+//! let member = MemberIdentity {
+//!     name: "solo".into(),
+//!     peer_urls: vec!["http://127.0.0.1:2380".into()],
+//!     disk: DiskId(7),
+//!     key: [0; 32],
+//! };
+//! let record = BootstrapRecord::new("token".into(), vec![member]);
+//! let id = record.node_of(DiskId(7)).expect("an initial member");
+//! let recovered = RecoveredState::empty(record, id, 1);
+//! let now = Instant(0);
+//! let options = ClusterOptions::new(ClusterSecret([0; 32]));
+//! let mut replica = Replica::builder(recovered, options).start(now);
+//!
+//! // Passes an input, and carries out all outputs. Returns the last reply.
+//! let mut drive = |input| {
+//!     let mut reply = None;
+//!     replica.handle_input(now, input);
+//!     while let Some(output) = replica.poll_output(now) {
+//!         match output {
+//!             // A real driver writes and syncs first.
+//!             Output::Persist(write) => {
+//!                 replica.handle_input(now, Input::Persisted { through: write.seq });
+//!             }
+//!             Output::Reply { result, .. } => reply = Some(result),
+//!             _ => {}
+//!         }
+//!     }
+//!     reply
+//! };
+//! drive(Input::Deadline);
+//!
+//! let put = v3::Put { key: "greeting".into(), value: "hello".into(), ..Default::default() };
+//! let call = v3::Request::Kv(v3::Op::Put(put)).into();
+//! let reply = drive(Input::Call { request: RequestId(1), call, admitted: None });
+//! let ReplyBody::V3(outcome) = reply.expect("no peer is needed")?.body else {
+//!     unreachable!("a v3 request has a v3 result");
+//! };
+//! assert_eq!(outcome.revision(), 2);
+//! // Only reads of old revisions load history from the disk.
+//! let (result, _) = outcome.evaluate(|_| Err(HistoryLost));
+//! assert!(result.is_ok());
+//! # Ok::<(), RequestError>(())
+//! ```
+//!
+//! # Invariants
+//!
+//! * Equal inputs at equal times give equal outputs, on every machine.
+//! * Outputs are computed on demand, and inputs and polls may interleave in any order.
+//! * Outputs that depend on a disk write are held until [`Persisted`](replica::Input::Persisted).
+//! * Replicated state, including expiry, history floors and request IDs, is a function of the log.
+//! * Peer messages and disk contents cannot cause a panic. Internal invariants are asserted.
+//!
+//! Comments name faults and properties by ID (D11, R3); docs/simulation.md lists them.
+//!
 //! # Map
 //!
 //! | Item | Purpose |
 //! |---|---|
-//! | [`replica`] | One member, and the inputs and outputs that drive it. Start here |
+//! | [`replica`] | One member, and the inputs and outputs that drive it |
 //! | [`protocol`] | Commands, log entries, peer messages and errors |
 //! | [`session`] | Per-client machines: authorization, watch streams, locks and elections |
 //! | [`raft`] | Elections, replication, linearizable reads and durability tracking |
@@ -65,82 +140,7 @@
 //! | New data | The writes that a full disk refuses, unlike deletes and keepalives |
 //!
 //! [`raft`] and [`wal`] explain the terms that only they use.
-//!
-//! # Invariants
-//!
-//! * Equal inputs at equal times give equal outputs, on every machine.
-//! * Outputs are computed on demand, and inputs and polls may interleave in any order.
-//! * Outputs that depend on a disk write are held until [`Persisted`](replica::Input::Persisted).
-//! * Replicated state, including expiry, history floors and request IDs, is a function of the log.
-//! * Peer messages and disk contents cannot cause a panic. Internal invariants are asserted.
-//!
-//! Comments name faults and properties by ID (D11, R3); docs/simulation.md lists them.
-//!
-//! # The driver
-//!
-//! The runtime and the simulator both run the loop below, and also pass
-//! [`Deadline`](replica::Input::Deadline) when [`Replica::deadline`] is reached. Here a one-member
-//! cluster elects itself and commits a v3 put, for which it needs no timer:
-//!
-//! ```
-//! use quorate_core::membership::{ClusterOptions, ClusterSecret};
-//! use quorate_core::replica::{Input, Output, Replica, ReplyBody};
-//! use quorate_core::store::{HistoryLost, Store, v3};
-//! use quorate_core::*;
-//!
-//! let member = MemberIdentity {
-//!     name: "solo".into(),
-//!     peer_urls: vec!["http://127.0.0.1:2380".into()],
-//!     disk: DiskId(7),
-//!     key: [0; 32],
-//! };
-//! let record = BootstrapRecord::new("token".into(), vec![member]);
-//! // What a real driver recovers from its disk.
-//! let recovered = RecoveredState {
-//!     node: record.node_of(DiskId(7)).expect("an initial member"),
-//!     birth: record,
-//!     hard_state: HardState::default(),
-//!     store: Store::new(),
-//!     log_start: LogId::ZERO,
-//!     entries: vec![],
-//!     persisted: WriteSeq::ZERO,
-//!     held: None,
-//!     seed: 1,
-//! };
-//! let now = Instant(0);
-//! let options = ClusterOptions::new(ClusterSecret([0; 32]));
-//! let mut replica = Replica::with_cluster(Config::default(), recovered, options, now);
-//!
-//! // Passes an input, and carries out all outputs. Returns the last reply.
-//! let mut drive = |input| {
-//!     let mut reply = None;
-//!     replica.handle_input(now, input);
-//!     while let Some(output) = replica.poll_output(now) {
-//!         match output {
-//!             // A real driver writes and syncs first.
-//!             Output::Persist(write) => {
-//!                 replica.handle_input(now, Input::Persisted { through: write.seq });
-//!             }
-//!             Output::Reply { result, .. } => reply = Some(result),
-//!             _ => {}
-//!         }
-//!     }
-//!     reply
-//! };
-//! drive(Input::Deadline);
-//!
-//! let put = v3::Put { key: "greeting".into(), value: "hello".into(), ..Default::default() };
-//! let call = v3::Request::Kv(v3::Op::Put(put)).into();
-//! let reply = drive(Input::Call { request: RequestId(1), call, admitted: None });
-//! let ReplyBody::V3(outcome) = reply.expect("no peer is needed")?.body else {
-//!     unreachable!("a v3 request has a v3 result");
-//! };
-//! assert_eq!(outcome.revision(), 2);
-//! // Only reads of old revisions load history from the disk.
-//! let (result, _) = outcome.evaluate(|_| Err(HistoryLost));
-//! assert!(result.is_ok());
-//! # Ok::<(), RequestError>(())
-//! ```
+// This keeps I/O out of the crate. It still needs a target with `std`, because `crc32c` does.
 #![no_std]
 #![forbid(unsafe_code)]
 
