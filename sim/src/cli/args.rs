@@ -148,7 +148,7 @@ pub(crate) struct ExhaustArgs {
     #[arg(long)]
     pub pipeline: bool,
     /// Operations in order, one letter each: w for a write, r for a read, p to promote the last
-    /// member, x to remove it, l to remove the initial leader.
+    /// member, x to remove it, d to demote it, l to remove the initial leader, s to demote that.
     #[arg(long, default_value = "wr")]
     pub operations: Operations,
     /// Maximum entries per append and per disk write.

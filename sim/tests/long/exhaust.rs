@@ -110,6 +110,8 @@ fn a_running_cluster_completes_overlapping_requests_and_membership_changes() {
         ("r", 2, true, 1, 250),
         ("p", 1, false, 0, 450),
         ("l", 0, false, 0, 300),
+        ("d", 0, false, 0, 300),
+        ("s", 0, false, 0, 300),
     ] {
         let mut bounds = Bounds::from(budget(0, operations));
         (bounds.learners, bounds.pipeline, bounds.heartbeats) = (learners, pipeline, heartbeats);

@@ -14,7 +14,8 @@ use crate::make;
 /// A sequence of operations, written with one letter each: `wr` is a write and then a read.
 ///
 /// `w` writes the only key, and `r` reads it linearizably. `p` promotes the last member, `x`
-/// removes it, and `l` removes the first member, which is the initial leader.
+/// removes it, and `d` demotes it. `l` removes the first member, which is the initial leader, and
+/// `s` demotes that.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operations(String);
 
@@ -38,7 +39,7 @@ impl Operations {
     }
 
     pub(super) fn changes_members(&self) -> bool {
-        self.0.contains(['p', 'x', 'l'])
+        self.0.contains(['p', 'x', 'd', 'l', 's'])
     }
 
     /// The operations as requests. All writes are distinct.
@@ -48,6 +49,8 @@ impl Operations {
             b'w' => Request::Client(write(number)),
             b'p' => Request::Change(MembershipChange::Promote { id: last }),
             b'x' => Request::Change(MembershipChange::Remove { id: last }),
+            b'd' => Request::Change(MembershipChange::Demote { id: last }),
+            b's' => Request::Change(MembershipChange::Demote { id: first }),
             _ => Request::Change(MembershipChange::Remove { id: first }),
         };
         self.0.bytes().zip(0_u8..).map(request).collect()
@@ -58,12 +61,13 @@ impl FromStr for Operations {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_known = text.bytes().all(|letter| b"wrpxl".contains(&letter));
+        let is_known = text.bytes().all(|letter| b"wrpxdls".contains(&letter));
         if is_known && text.len() <= usize::from(u8::MAX) {
             Ok(Self(text.to_owned()))
         } else {
             let help = "expected one letter per operation: w for a write, r for a read, p to \
-                        promote the last member, x to remove it, l to remove the first";
+                        promote the last member, x to remove it, d to demote it, l to remove the \
+                        first, s to demote that";
             Err(help.to_owned())
         }
     }
