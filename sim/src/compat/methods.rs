@@ -23,7 +23,7 @@ use crate::trace::event::Event;
 use crate::trace::timeline::{Recording, Timeline};
 use crate::workload::client::{Attempt, Client, GeneratedOperation, Pending, Read, Step};
 use crate::workload::{Memory, PlannedRequest};
-use crate::world::node::Node;
+use crate::world::member::node::Node;
 
 /// Defines each `old` method as a hidden call of `new`. A trailing `const` makes it a `const fn`.
 macro_rules! forward {

@@ -17,11 +17,11 @@ pub use crate::trace::coverage as mark;
 pub use crate::trace::event;
 pub use crate::trace::labels as words;
 pub use crate::trace::log;
+pub use crate::world::event_loop::queue;
 pub use crate::world::heal;
-pub use crate::world::queue;
 
 pub mod birth {
-    pub use crate::world::bootstrap::{BootstrapStats as Founded, *};
+    pub use crate::world::cluster::bootstrap::{BootstrapStats as Founded, *};
 }
 
 pub mod client {
@@ -54,7 +54,7 @@ pub mod network {
 }
 
 pub mod node {
-    pub use crate::world::node::{ProcessState as Life, *};
+    pub use crate::world::member::node::{ProcessState as Life, *};
 }
 
 pub mod process {

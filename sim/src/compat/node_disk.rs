@@ -15,7 +15,7 @@ use crate::env::snapshot::Incoming;
 use crate::env::tables::Tables;
 use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
-use crate::world::node::{LogTask, Node, Process, ProcessState, Retry, Waiting, WalJob};
+use crate::world::member::node::{LogTask, Node, Process, ProcessState, Retry, Waiting, WalJob};
 
 #[doc(hidden)]
 impl Node {

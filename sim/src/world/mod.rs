@@ -3,50 +3,34 @@
 //! Each component of a `Simulation` owns its state, and borrows the `Context` and the components it
 //! needs, often through a struct of references from `views`. Code that polls a replica is a method
 //! of `Simulation` itself, since the replica's outputs can affect any component.
+//!
+//! | Folder | Job |
+//! |---|---|
+//! | `event_loop` | Virtual time, the queue of events, and their routing |
+//! | `member`, `storage` | One member's process, and its disk |
+//! | `cluster` | Bootstrap, handshakes, snapshots and membership changes |
+//! | `clients`, `session` | Requests and watches, and the server's state for each client |
+//! | `injection` | Crashes, partitions and the other scheduled faults |
+//! | `observers` | Coverage marks, diagrams, and the checks that run periodically or on copies |
+//! | `heal` | The phase after the faults, in which the cluster must recover |
+//! | `drills` | Small separate clusters, for the promises that other faults would excuse |
 
-mod agenda;
-pub mod bootstrap;
-mod churn;
 mod clients;
+pub(crate) mod cluster;
 mod compat;
-mod connections;
-mod context;
-mod coverage;
-mod deferred;
-mod disk_jobs;
-mod dispatch;
 mod drills;
-mod driver;
+pub(crate) mod event_loop;
 pub mod heal;
-mod hints;
-mod host;
-mod inject;
-mod injector;
-mod lifecycle;
-pub mod node;
-mod nodes;
-mod operator;
-mod policy;
-mod power_cuts;
-pub mod queue;
-mod quota_alarm;
-mod requests;
-mod roster;
+mod injection;
+pub(crate) mod member;
+mod observers;
 mod session;
 mod storage;
-mod streams;
-mod summary;
-mod survivors;
-mod timeline;
-mod transfers;
-mod unknown_peers;
-mod upgrade;
-mod v3;
-mod views;
-mod watchdog;
-mod watches;
 
+pub use self::cluster::bootstrap;
 pub use self::compat::World;
+pub use self::event_loop::queue;
+pub use self::member::node;
 #[doc(hidden)]
 pub use crate::trace::event;
 
@@ -74,23 +58,24 @@ use crate::trace::event::Event;
 use crate::trace::log::Log;
 use crate::trace::timeline::{Span, Timeline};
 use crate::trace::{self, Trace};
-use crate::world::bootstrap::BootstrapStats;
+use crate::world::cluster::bootstrap::BootstrapStats;
 use crate::world::heal::{DiskCopies, Heal};
-use crate::world::node::{Node, bootstrap_record, node_ids};
-use agenda::{EventQueue, Scheduled};
+use crate::world::member::node::{Node, bootstrap_record, node_ids};
 use clients::{Clients, Observations};
-use context::Context;
-use coverage::CoverageTracker;
-use driver::Cpus;
-use host::Hosts;
-use nodes::Nodes;
-use operator::Operator;
-use roster::Roster;
+use cluster::operator::Operator;
+use cluster::roster::Roster;
+use cluster::transfers::Transfers;
+use event_loop::agenda::{EventQueue, Scheduled};
+use event_loop::context::Context;
+use member::driver::Cpus;
+use member::host::Hosts;
+use member::nodes::Nodes;
+use member::upgrade::Versions;
+use observers::coverage::CoverageTracker;
+use observers::power_cuts;
+use observers::watchdog::Watchdog;
 use session::Sessions;
 use storage::Storages;
-use transfers::Transfers;
-use upgrade::Versions;
-use watchdog::Watchdog;
 
 const STEPS_MAX: u64 = 20_000_000;
 

@@ -228,7 +228,7 @@ impl Members {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::node::bootstrap_record;
+    use crate::world::member::node::bootstrap_record;
 
     #[test]
     fn a_voter_leaves_in_two_steps_and_the_last_one_stays() {

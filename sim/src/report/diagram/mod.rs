@@ -19,7 +19,7 @@ use crate::trace::timeline::{
     Band, Change, MESSAGE_KINDS, Mark, Message, Notice, Operation, Progress, Recording, Ring,
     Standing, Timeline, Transfer, Try, Writing,
 };
-use crate::world::node::node_ids;
+use crate::world::member::node::node_ids;
 
 const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");

@@ -6,7 +6,7 @@ use quorate_core::{BootstrapRecord, Config, NodeId, RequestId};
 use super::operations::Request;
 use super::{Bounds, MEMBERS};
 use crate::check::consistency::linearizability::Invocation;
-use crate::world::node::bootstrap_record;
+use crate::world::member::node::bootstrap_record;
 
 #[derive(Debug)]
 pub(super) struct Cluster {

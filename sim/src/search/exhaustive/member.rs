@@ -23,7 +23,7 @@ use crate::check::raft::durability::Image;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::Time;
 use crate::trace::log::output_line;
-use crate::world::node::identity;
+use crate::world::member::node::identity;
 
 /// The unit by which clocks advance, equal to the minimum election timeout.
 pub(super) const QUANTUM: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use super::cluster::Cluster;
 use super::member::{Member, MemberEvent, Outcome};
 use super::operations::Request;
 use crate::check::Checks;
-use crate::world::node::identity;
+use crate::world::member::node::identity;
 
 /// Elects the first member, which activates the latest format, and adds the learners, all without
 /// faults. Unless the bounds need a leader, every member then restarts from a checkpoint.

@@ -11,7 +11,7 @@ use quorate_core::{Config, Duration, Instant, NodeId, Policy, RecoveredState, Re
 
 use crate::check::{Verdict, Violation, ensure};
 use crate::rng::Draw;
-use crate::world::node::bootstrap_record;
+use crate::world::member::node::bootstrap_record;
 
 pub(super) const MEMBERS: usize = 3;
 

@@ -22,9 +22,9 @@ use crate::marks::CoverageMark;
 use crate::rng::Draw;
 use crate::trace::event::Event;
 use crate::world::Simulation;
-use crate::world::coverage::CoverageTracker;
-use crate::world::deferred::Backup;
-use crate::world::node::{LogTask, Node};
+use crate::world::member::deferred::Backup;
+use crate::world::member::node::{LogTask, Node};
+use crate::world::observers::coverage::CoverageTracker;
 
 /// A scenario can read the whole run. Apart from the simulated disks, which are shared handles, it
 /// changes the run only through the methods in this file.

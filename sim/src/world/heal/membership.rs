@@ -6,7 +6,7 @@ use quorate_core::membership::MembershipChange;
 use super::{Choice, Cluster, Heal, Stage};
 use crate::check::{Verdict, ensure};
 use crate::env::network::Direction;
-use crate::world::operator::Topic;
+use crate::world::cluster::operator::Topic;
 
 /// The time allowed for each stage, in longest election timeouts, on top of catching up.
 const TIMEOUTS_MAX: u32 = 40;

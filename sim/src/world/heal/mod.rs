@@ -38,7 +38,7 @@ use crate::check::limits::traffic::IdleBaseline;
 use crate::check::progress::liveness::{self, Leader};
 use crate::env::clock::Time;
 use crate::faults::kind::Fault;
-use crate::world::context::Context;
+use crate::world::event_loop::context::Context;
 
 pub(super) use self::checkpoints::Obstruction;
 pub(super) use self::cluster::Cluster;

@@ -16,8 +16,8 @@ use crate::env::clock::Time;
 use crate::env::network::Network;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
-use crate::world::context::Context;
-use crate::world::nodes::Nodes;
+use crate::world::event_loop::context::Context;
+use crate::world::member::nodes::Nodes;
 use crate::world::storage::Storages;
 
 #[derive(Debug, Default)]

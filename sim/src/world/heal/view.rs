@@ -10,7 +10,7 @@ use crate::check::progress::liveness;
 use crate::check::{Verdict, without_backlog};
 use crate::options::Options;
 use crate::rng::{Draw, Purpose};
-use crate::world::nodes::Nodes;
+use crate::world::member::nodes::Nodes;
 
 impl Cluster<'_> {
     pub(super) fn all_may_lead(&self) -> bool {

@@ -20,7 +20,7 @@ use crate::trace::event::Event;
 use crate::workload::client::Pending;
 use crate::workload::session::{self as workload, ADMIN};
 use crate::world::Simulation;
-use crate::world::node::PendingRequest;
+use crate::world::member::node::PendingRequest;
 
 impl Simulation {
     pub(in crate::world) fn on_session_event(&mut self, event: SessionEvent) -> Verdict {

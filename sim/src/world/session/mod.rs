@@ -22,14 +22,14 @@ use std::time::Duration;
 use quorate_core::session::{Pacer, StreamLimits, Ticket};
 use quorate_core::store::Auth;
 
-use super::agenda::Scheduled;
-use super::churn::pick;
 use crate::check::session::TrueState;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::{Time, nanos};
 use crate::rng::{Draw, Purpose, Seed};
-use crate::world::context::Context;
-use crate::world::nodes::Nodes;
+use crate::world::cluster::churn::pick;
+use crate::world::event_loop::agenda::Scheduled;
+use crate::world::event_loop::context::Context;
+use crate::world::member::nodes::Nodes;
 use episodes::{Action, Memory};
 use link::{Link, Outgoing};
 use task::{Flow, Job, Task};

@@ -33,7 +33,7 @@ use crate::check::{Verdict, Violation, ensure};
 use crate::env::file_system::{FileKind, SimFileSystem};
 use crate::env::tables::Tables;
 use crate::rng::{Draw, Purpose};
-use crate::world::power_cuts::Auditor;
+use crate::world::observers::power_cuts::Auditor;
 
 const PURGE_STREAM: u64 = STREAM | 1 << 32;
 const MIDWAY_STREAM: u64 = STREAM | 2 << 32;

@@ -10,8 +10,8 @@ use crate::env::clock::Time;
 use crate::env::file_system::{AMPLE_BYTES, Failure, FileKind, Operation, SimFileSystem};
 use crate::faults::id::FaultId;
 use crate::rng::Draw;
-use crate::world::context::Context;
-use crate::world::nodes::Nodes;
+use crate::world::event_loop::context::Context;
+use crate::world::member::nodes::Nodes;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FileFault {

@@ -11,7 +11,7 @@ use super::hits::Reference;
 use crate::check::Checks;
 use crate::marks::CoverageMark;
 use crate::rng::Purpose;
-use crate::world::context::Context;
+use crate::world::event_loop::context::Context;
 
 const ABANDON_STREAM: u64 = super::STREAM | 2 << 32;
 

@@ -18,10 +18,11 @@ use crate::marks::CoverageMark;
 use crate::rng::Purpose;
 use crate::trace;
 use crate::trace::event::Event;
-use crate::world::agenda::Scheduled;
+use crate::world::Simulation;
+use crate::world::event_loop::agenda::Scheduled;
+use crate::world::event_loop::streams;
 use crate::world::heal::Heal;
-use crate::world::node::{Checkpointing, LogTask, Retry, WalJob};
-use crate::world::{Simulation, streams};
+use crate::world::member::node::{Checkpointing, LogTask, Retry, WalJob};
 
 const DEFRAGMENT_STREAM: u64 = super::STREAM | 1 << 32;
 const FILL_LOG_STREAM: u64 = super::STREAM | 3 << 32;

@@ -12,10 +12,10 @@ use crate::env::file_system::SimFileSystem;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::rng::{Draw, Purpose};
-use crate::world::context::Context;
-use crate::world::node::{Node, WalJob};
-use crate::world::power_cuts::Auditor;
-use crate::world::streams;
+use crate::world::event_loop::context::Context;
+use crate::world::event_loop::streams;
+use crate::world::member::node::{Node, WalJob};
+use crate::world::observers::power_cuts::Auditor;
 
 /// Set in the sequence number of a sync error during recovery, to tell it from those of WAL jobs.
 pub(super) const RECOVERY_BIT: u64 = 1 << 45;

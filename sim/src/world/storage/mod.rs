@@ -36,7 +36,6 @@ use quorate_storage::replaced;
 use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report, Shared};
 use quorate_storage::workers::{Policies, Workers};
 
-use super::transfers::transfer_limits;
 use crate::check::{Checks, Violation, ensure};
 use crate::env::file_system::{AMPLE_BYTES, FileKind, Fullness, SimFileSystem};
 use crate::faults::id::FaultId;
@@ -45,8 +44,9 @@ use crate::faults::schedule::Place;
 use crate::marks::CoverageMark;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
-use crate::world::context::Context;
-use crate::world::nodes::Nodes;
+use crate::world::cluster::transfers::transfer_limits;
+use crate::world::event_loop::context::Context;
+use crate::world::member::nodes::Nodes;
 use faults::{Damage, FileFault};
 
 pub(super) use history::Evaluated;

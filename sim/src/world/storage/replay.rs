@@ -12,7 +12,7 @@ use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::rng::Purpose;
 use crate::trace::event::Event;
-use crate::world::transfers::SnapshotIo;
+use crate::world::cluster::transfers::SnapshotIo;
 
 impl Receiving {
     /// The file of a slice. It is empty if the sender has skipped it.

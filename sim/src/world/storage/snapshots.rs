@@ -22,10 +22,10 @@ use crate::faults::schedule::Place;
 use crate::marks::CoverageMark;
 use crate::rng::{Draw, Purpose};
 use crate::trace::event::Event;
-use crate::world::context::Context;
-use crate::world::nodes::Nodes;
-use crate::world::streams;
-use crate::world::transfers::SnapshotIo;
+use crate::world::cluster::transfers::SnapshotIo;
+use crate::world::event_loop::context::Context;
+use crate::world::event_loop::streams;
+use crate::world::member::nodes::Nodes;
 
 /// The parts of a snapshot that have arrived. The builder takes them all in one step.
 #[derive(Clone, Debug)]

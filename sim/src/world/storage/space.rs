@@ -20,7 +20,7 @@ use quorate_storage::shared::{CheckpointMail, Report};
 
 use super::{RESERVE_BYTES, Storage};
 use crate::check::{Verdict, ensure};
-use crate::world::power_cuts::Auditor;
+use crate::world::observers::power_cuts::Auditor;
 
 /// The state before a step of the checkpoint worker.
 #[derive(Clone, Debug, Default)]

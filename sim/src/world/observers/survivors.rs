@@ -1,0 +1,111 @@
+//! Checks what would follow if a site were lost now, on copies that cannot change the run. To Raft,
+//! a member that stops for a successor has only crashed, which the run covers anyway.
+//!
+//! * **I2.** A member stops at the first hello that names its cluster as replaced, and has a
+//!   current member's key. It stops for no other.
+//! * **I3.** It then does not start, also after a power cut. Once the file is deleted, it starts
+//!   with all its data.
+//! * **O4.** Among half of the voters, the one that is ranked first has every committed entry.
+
+use quorate_core::membership::{Handshake, Rejection};
+use quorate_core::{DiskId, MemberIdentity};
+
+use crate::check::{Verdict, ensure};
+use crate::rng::{Draw, Purpose};
+use crate::world::cluster::churn::pick;
+use crate::world::cluster::connections::Connections;
+use crate::world::member::node::identity;
+use crate::world::observers::power_cuts::Auditor;
+
+const STREAM: u64 = u64::MAX - 1;
+
+/// I3 recovers a disk twice, so it runs in only one of this many checks.
+const RECOVERY_EVERY: u64 = 16;
+
+impl Auditor<'_> {
+    pub(in crate::world) fn check_site_loss(&self, count: u64) -> Verdict {
+        let mut draw = self.ctx.draw(Purpose::POWER_CUT_CHECK, count, STREAM);
+        let recipient = pick(&self.nodes.running(), &mut draw);
+        let Some(recipient) = recipient.filter(|_| self.is_active()) else {
+            return Ok(());
+        };
+        for survivor in 0..self.nodes.len() {
+            self.check_notices(survivor, recipient)?;
+        }
+        // Beyond the fault model, a committed entry may have no intact copy.
+        if self.ctx.options.exceeds_fault_model() {
+            return Ok(());
+        }
+        if draw.one_in(RECOVERY_EVERY) {
+            self.storages.check_replacement(recipient, &mut draw)?;
+        }
+        self.check_ranking(&mut draw)
+    }
+
+    fn check_notices(&self, survivor: usize, recipient: usize) -> Verdict {
+        let (cluster_id, genuine) = (self.ctx.bootstrap.cluster_id(), identity(survivor));
+        let Connections {
+            roster, directory, ..
+        } = &self.hosts[recipient].connections;
+        let listed = directory.peers.get(&self.nodes[survivor].id);
+        let is_member = listed.is_some_and(|it| it.disk == genuine.disk);
+        let other_key = MemberIdentity {
+            key: [0xff; 32],
+            ..genuine.clone()
+        };
+        let other_disk = MemberIdentity {
+            disk: DiskId(u128::MAX),
+            ..genuine.clone()
+        };
+        let mut roster = roster.clone();
+        for (sender, replaces, must_stop) in [
+            (&genuine, Some(cluster_id), is_member),
+            (&genuine, None, false),
+            (&genuine, Some(!cluster_id), false),
+            (&other_key, Some(cluster_id), false),
+            (&other_disk, Some(cluster_id), false),
+        ] {
+            let mut hello = Handshake::new(sender.clone(), "forced".to_owned());
+            hello.cluster = Some(!self.ctx.bootstrap.hash());
+            hello.has_leader = self.nodes.replica(recipient).raft().leader().is_some();
+            hello.replaces = replaces;
+            let expected = if must_stop {
+                Rejection::Replaced
+            } else {
+                Rejection::OtherCluster
+            };
+            let found = roster.admit(&hello, |_, _| false).peer;
+            ensure(found == Err(expected), "I2", &[recipient, survivor], || {
+                format!("n{recipient} decides {found:?} instead of {expected:?} for {hello:?}")
+            })?;
+        }
+        Ok(())
+    }
+
+    fn check_ranking(&self, draw: &mut Draw) -> Verdict {
+        let mut survivors = self.roster.voters();
+        draw.shuffle(&mut survivors);
+        survivors.truncate(survivors.len().div_ceil(2));
+        let is_intact = |&it: &usize| self.nodes.is_running(it) && !self.nodes[it].is_impaired();
+        if !survivors.iter().all(is_intact) {
+            return Ok(());
+        }
+        let rank = |&&it: &&usize| self.nodes.replica(it).status().recovery_rank();
+        let best = *survivors
+            .iter()
+            .max_by_key(rank)
+            .expect("a cluster has a voter");
+        let (raft, committed) = (self.nodes.replica(best).raft(), self.roster.applied);
+        let has_all = committed.index <= raft.log_start().index
+            || raft
+                .entry(committed.index)
+                .is_some_and(|it| it.id == committed);
+        // During a change, other voters than these may have committed the entry.
+        ensure(
+            has_all || self.roster.is_changing(),
+            "O4",
+            &survivors,
+            || format!("n{best} is ranked first among {survivors:?}, but lacks {committed}"),
+        )
+    }
+}
