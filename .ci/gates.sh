@@ -509,7 +509,7 @@ gate_etcd_import() {
     need etcd etcd-server
     need_server
     isolate
-    server/tests/interop/etcd/import_v2.py "$(dirname "$quorate")" --seeds 1
+    server/tests/interop/etcd/import_v2.py "$(dirname "$quorate")"
 }
 
 # Not isolated, since the script downloads the clients. No other gate opens a port beside it.

@@ -3,7 +3,7 @@
 
 Needs etcd 3.4 on the PATH. BIN is the directory that holds quorate and quoratectl.
 
-    import_v2.py BIN [--seeds N] [--first-seed N]
+    import_v2.py BIN [--only CASE...] [--seed N]
     import_v2.py --write-fixtures server/testdata/etcd
 """
 
@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
@@ -28,6 +29,34 @@ VALUES = ["", "1", "2", '<"\\\n\0>', "☃ & + %"]
 CENTURY = 100 * 365 * 86400
 ROOT = "root:secret"
 ALICE = "alice:wonder"
+
+
+class Case(NamedTuple):
+    """How etcd's data directory comes about, and how it is imported."""
+
+    members: int = 1
+    is_killed: bool = False
+    has_snapshot: bool = False
+    has_v3_key: bool = False
+    has_several_segments: bool = False
+    has_uncommitted_write: bool = False
+    flags: tuple[str, ...] = ()
+
+
+FIXTURES = {
+    "stopped": Case(has_v3_key=True),
+    "killed": Case(is_killed=True),
+    "snapshot-stopped": Case(has_snapshot=True),
+    "snapshot-killed": Case(has_snapshot=True, is_killed=True, has_v3_key=True),
+}
+CASES = FIXTURES | {
+    "several-segments": Case(has_several_segments=True),
+    "several-segments-killed": Case(has_several_segments=True, has_snapshot=True, is_killed=True),
+    "three-killed": Case(members=3, is_killed=True, flags=("--include-uncommitted",)),
+    "three-uncommitted": Case(
+        members=3, has_snapshot=True, has_v3_key=True, has_uncommitted_write=True
+    ),
+}
 
 
 def until(what, condition):
@@ -135,22 +164,20 @@ def enable_auth(etcd):
         etcd.send("PUT", f"/v2/auth/{path}", document).ok()
 
 
-def make_directory(stack, scratch, seed, requests):
-    """Runs and stops etcd. Returns the leader and what it served. The seed selects the setup."""
-    rng = random.Random(seed)
-    snapshot_count = rng.randrange(requests // 2, requests) if seed & 2 else 100_000
-    members = start_etcd(stack, scratch, 3 if seed % 8 in (5, 6) else 1, snapshot_count)
+def make_directory(stack, scratch, case, rng, requests):
+    """Runs and stops etcd. Returns the leader and what it served."""
+    snapshot_count = rng.randrange(requests // 2, requests) if case.has_snapshot else 100_000
+    members = start_etcd(stack, scratch, case.members, snapshot_count)
     etcd = members[0]
     workload(etcd, rng, requests, [0, 1, CENTURY])
     await_expiry(etcd)
     etcd.send("POST", "/v3/kv/put", {"key": "YQ==", "value": "YQ=="})
-    if seed % 3:
+    if not case.has_v3_key:
         etcd.send("POST", "/v3/kv/deleterange", {"key": "YQ=="})
     if len(members) == 1:
         change_members(etcd)
-    if seed % 8 in (4, 7):
+    if case.has_several_segments:
         etcd.key("PUT", "/deep" * 100, "x")
-        # More than one WAL segment.
         for _ in range(70):
             etcd.key("PUT", "/large", "x" * 1_000_000)
         etcd.stop(signal.SIGKILL)
@@ -165,13 +192,13 @@ def make_directory(stack, scratch, seed, requests):
     members.sort(key=lambda it: it.send("GET", "/v2/stats/leader").status != 200)
     # The commit index of this write is not on disk when etcd is killed.
     served["/last"] = members[0].key("PUT", "/last", "acknowledged")
-    if seed % 8 == 6:
+    if case.has_uncommitted_write:
         # Without a quorum, this write reaches the leader's log and is never committed.
         for member in members[1:]:
             member.stop(signal.SIGKILL)
         assert members[0].send("PUT", "/v2/keys/uncommitted").status >= 500
     for member in members:
-        member.stop(signal.SIGKILL if seed & 1 else signal.SIGTERM)
+        member.stop(signal.SIGKILL if case.is_killed else signal.SIGTERM)
     return members[0], served
 
 
@@ -196,15 +223,15 @@ def checksums(directory):
     return {path: hashlib.sha256(path.read_bytes()).digest() for path in files}
 
 
-def check_directory(stack, scratch, binaries, seed):
-    etcd, served = make_directory(stack, scratch, seed, 200)
+def check_directory(stack, scratch, binaries, name, rng):
+    case = CASES[name]
+    etcd, served = make_directory(stack, scratch, case, rng, 200)
     before, backup = checksums(etcd.data_dir), scratch / "backup"
-    flags = ["--include-uncommitted"] if seed % 8 == 5 else []
-    command = ["import", "--from-data-dir", etcd.data_dir, "--to-file", backup, *flags]
+    command = ["import", "--from-data-dir", etcd.data_dir, "--to-file", backup, *case.flags]
     said = ctl(binaries, *command, "--only=v2", "--dry-run")
     ctl(binaries, *command)
     assert checksums(etcd.data_dir) == before
-    assert ("leaves out" in said) == (seed % 3 == 0), said
+    assert ("leaves out" in said) == case.has_v3_key, said
     ctl(binaries, "snapshot", "restore", backup, "--data-dir", scratch / "default")
     quorate = start_quorate(stack, scratch, binaries)
     assert_same(served, quorate.contents(), ["value", "dir", "createdIndex", "modifiedIndex"], 300)
@@ -217,8 +244,7 @@ def check_directory(stack, scratch, binaries, seed):
         assert quorate.send("GET", f"/v2/{path}", user=user).status == status, (user, path)
 
 
-def check_follow(stack, scratch, binaries, seed):
-    rng = random.Random(seed)
+def check_follow(stack, scratch, binaries, _name, rng):
     [etcd] = start_etcd(stack, scratch, 1, 100_000)
     quorate = start_quorate(stack, scratch, binaries)
     said = ctl(binaries, "import", "--from-data-dir", etcd.data_dir, "--dry-run", status=1)
@@ -256,9 +282,9 @@ def check_follow(stack, scratch, binaries, seed):
     assert quorate.key("POST", "/queue")["key"] > last
 
 
-def write_fixture(stack, scratch, fixtures, seed):
-    etcd, served = make_directory(stack, scratch, seed, 50)
-    target = fixtures / ["stopped", "killed", "snapshot-stopped", "snapshot-killed"][seed]
+def write_fixture(stack, scratch, fixtures, name, rng):
+    etcd, served = make_directory(stack, scratch, FIXTURES[name], rng, 50)
+    target = fixtures / name
     shutil.rmtree(target, ignore_errors=True)
     shutil.copytree(etcd.data_dir, target, ignore=shutil.ignore_patterns("*.tmp"))
     for old in sorted(target.rglob("*.snap"))[:-1]:
@@ -270,27 +296,22 @@ def write_fixture(stack, scratch, fixtures, seed):
     (target / "served.jsonl").write_text("".join(lines))
 
 
-def run_seeds(check, directory, seeds):
-    for seed in seeds:
-        print(check.__name__, seed, flush=True)
-        with tempfile.TemporaryDirectory() as scratch, contextlib.ExitStack() as stack:
-            check(stack, Path(scratch), directory.resolve(), seed)
-
-
 def main():
+    checks = dict.fromkeys(CASES, check_directory) | {"follow": check_follow}
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--write-fixtures", action="store_true")
-    parser.add_argument("--seeds", type=int, default=8)
-    parser.add_argument("--first-seed", type=int, default=0)
+    parser.add_argument("--only", nargs="+", choices=checks, metavar="CASE")
+    parser.add_argument("--seed", type=int, default=0, help="selects the random requests")
     options = parser.parse_args()
     if options.write_fixtures:
-        run_seeds(write_fixture, options.directory, range(4))
-    else:
-        seeds = range(options.first_seed, options.first_seed + options.seeds)
-        run_seeds(check_directory, options.directory, seeds)
-        run_seeds(check_follow, options.directory, seeds[::4])
-        print("ok")
+        checks = dict.fromkeys(FIXTURES, write_fixture)
+    for name in options.only or checks:
+        print(name, flush=True)
+        rng = random.Random(f"{name} {options.seed}")
+        with tempfile.TemporaryDirectory() as scratch, contextlib.ExitStack() as stack:
+            checks[name](stack, Path(scratch), options.directory.resolve(), name, rng)
+    print("ok")
 
 
 if __name__ == "__main__":
