@@ -293,7 +293,8 @@ gate_kubernetes_migration() {
     need_server
     isolate
     timeout 600 "$interop/kubernetes/migration.py" "$quorate" --short
-    timeout 600 "$interop/move/run" "$quorate" "$(command -v etcd)" --only ten_switches_fail_no_call
+    timeout 600 "$interop/move/run" "$quorate" "$(command -v etcd)" \
+        --only ten_switches_fail_no_call many_watch_streams_delay_no_call_or_keepalive
 }
 
 gate_continuous_backup() {

@@ -34,18 +34,22 @@ impl SourceCredentials {
         options
     }
 
-    /// Like [`Self::options`], but uses the global credentials if none of these flags is given. An
-    /// exact copy has the users of its source, and normally its CA.
+    /// The global credentials, with those replaced that these flags give. An exact copy has the
+    /// users of its source, and normally its CA.
     pub(crate) fn or_global(&self, urls: &str, options: &Options) -> Options {
-        let files = [
-            &self.from_ca_file,
-            &self.from_cert_file,
-            &self.from_key_file,
-        ];
-        if self.from_username.is_some() || files.iter().any(|it| it.is_some()) {
-            return self.options(urls, options);
+        let mut source = with_endpoints(options, urls);
+        if self.from_cert_file.is_some() || self.from_key_file.is_some() {
+            // A global password would take precedence over the certificate's user.
+            source = source.anonymous();
+            source.cert_file.clone_from(&self.from_cert_file);
+            source.key_file.clone_from(&self.from_key_file);
         }
-        with_endpoints(options, urls)
+        if self.from_username.is_some() {
+            source = source.anonymous();
+            source.username.clone_from(&self.from_username);
+        }
+        source.ca_file = self.from_ca_file.clone().or(source.ca_file);
+        source
     }
 }
 

@@ -45,6 +45,16 @@ impl Findings {
         self.add(Severity::Failure, check, &message, Some(fix));
     }
 
+    /// For a store with authentication.
+    pub(super) fn warn_of_tokens(&mut self) {
+        self.warn(
+            "logins",
+            "authentication is on, and tokens end at a switch",
+            "after it, restart the clients that do not log in again, such as python-etcd3 and the \
+             watchers of Node's etcd3",
+        );
+    }
+
     pub(super) fn set(&mut self, name: &str, value: impl Into<Value>) {
         self.fields.insert(name.to_owned(), value.into());
     }
@@ -85,7 +95,8 @@ impl Findings {
         self.findings.push(Finding {
             check: check.to_owned(),
             severity,
-            message: message.to_string(),
+            // A finding is one line.
+            message: message.to_string().replace("\nHint: ", "; "),
             fix: fix.map(str::to_owned),
         });
     }

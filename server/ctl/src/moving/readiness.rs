@@ -235,8 +235,8 @@ impl Readiness<'_> {
             found.fail(
                 "members",
                 format!("no URL of {} leads to {names}", primary.label),
-                "restart `move run` with all members in --from and --to; if a host is off, switch \
-                 with --force",
+                "restart `move run` with all members in --from and --to; if a host is off, remove \
+                 its member, or switch the proxies with --force",
             );
         }
         Ok(found)
@@ -270,6 +270,7 @@ impl Readiness<'_> {
         let (mut found, Stores { etcd, quorate, .. }) = (Findings::default(), self.stores);
         let primary = self.stores.get(self.primary());
         if policy::is_enabled(primary).await? {
+            found.warn_of_tokens();
             let users = primary.call(pb::AuthUserListRequest {}).await?.users;
             for url in &self.proxies.urls {
                 let names = self.proxies.report(url).await?.names;

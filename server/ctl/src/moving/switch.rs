@@ -111,8 +111,15 @@ impl<'a> Switch<'a> {
             ));
         }
         let (steps, effect) = match (to, has_proxies) {
-            (Side::Quorate, false) if !force => (plan::ONE_WAY, FENCE),
-            (_, false) => return Err(Error::new("this switch needs `move run --haproxy`")),
+            (Side::Quorate, false) if force => {
+                return Err(Error::new(
+                    "a one-way switch cannot be forced; see `move status` for its obstacles",
+                ));
+            }
+            (Side::Quorate, false) => (plan::ONE_WAY, FENCE),
+            (Side::Etcd, false) => {
+                return Err(Error::new("this switch needs `move run --haproxy`"));
+            }
             (Side::Quorate, true) => (
                 plan::TO_QUORATE,
                 "etcd becomes the copy: it gets quorate's writes, leases and compactions. \

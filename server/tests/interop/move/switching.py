@@ -60,11 +60,32 @@ def ten_switches_fail_no_call(server, etcd):
         move.ready()
 
 
+def count_watches(store):
+    pages = (member.send("GET", "/metrics").text for member in store.members)
+    return sum(float(it.split("\netcd_debugging_mvcc_watcher_total ")[1].split()[0]) for it in pages)
+
+
+def many_watch_streams_delay_no_call_or_keepalive(server, etcd, streams=2000):
+    with Move(server, etcd, 3, tls=True) as move:
+        move.start()
+        clients = move.enter_context(Clients(move, f"-streams={streams}"))
+        for store in "quorate", "etcd":
+            held, began = move.switch(store)["heldSeconds"], time.monotonic()
+            eventually("the watches", lambda it=store: count_watches(getattr(move, it)) >= streams)
+            print(f"held for {held:.2f} s; all resumed after {time.monotonic() - began:.1f} s")
+            move.ready()
+        report = clients.finish()
+        print(f"Go clients: {report}")
+        equal(report["Failed"], None)
+
+
 def a_proxy_gives_no_client_more_rights(server, etcd):
     with Move(server, etcd, tls=True) as move:
         move.etcdctl(move.etcd, "user", "add", "root:secret")
         move.etcdctl(move.etcd, "auth", "enable")
         move.start()
+        as_root = [*move.certificate("app"), "--from-username=root:secret"]
+        move.ctl("move", "check", move.stores[0], *as_root)
         refused = move.ctl(*move.haproxy_command(0, "root"), succeeds=False)
         assert 'names the user "root"' in refused.stderr, refused
         unchecked = [it for it in move.haproxy_command(0) if "--trusted-ca-file" not in it]
@@ -73,7 +94,7 @@ def a_proxy_gives_no_client_more_rights(server, etcd):
         app.load_cert_chain(move.pki / "app/client.crt", move.pki / "app/client.key")
         equal(request("GET", f"https://{move.controls[0]}/quorate-move", tls=app).status, 403)
         for store in "quorate", "etcd":
-            move.switch(store)
+            assert "tokens end" in str(move.switch(store))
             denied = move.etcdctl(move, "put", "a", store, succeeds=False)
             assert "permission denied" in denied.stderr, denied
             move.etcdctl(move, "put", "a", store, "--user=root:secret")
@@ -132,6 +153,24 @@ def a_frozen_member_does_not_keep_a_watch(server, etcd):
         move.etcd.members[1].wait_ready()
         move.etcd.members[1].call("kv/put", key=b64("a"), value=b64("after"))
         watch.expect("after")
+
+
+def slow_handshakes_fail_no_call_and_end_no_watch(server, etcd):
+    """A paused member stands for one that is busy with the handshakes of a thousand streams."""
+    with Move(server, etcd, tls=True) as move, ThreadPoolExecutor() as pool:
+        move.start()
+        command = [Path(etcd).with_name("etcdctl"), f"--endpoints={move.endpoints}"]
+        watch = move.enter_context(Process(*command, *move.credentials, "watch", "--rev=1", "a"))
+        move.etcdctl(move, "put", "a", "before")
+        watch.expect("before")
+        member = move.etcd.members[0].child
+        member.send_signal(signal.SIGSTOP)
+        written = pool.submit(move.etcdctl, move, "put", "a", "after")
+        time.sleep(13)
+        member.send_signal(signal.SIGCONT)
+        written.result()
+        watch.expect("after")
+        assert "is DOWN" not in move.proxies[0].output()
 
 
 def a_canceled_lock_call_leaves_no_key(server, etcd):
@@ -276,6 +315,7 @@ CASES = [
     a_client_or_a_url_beside_the_proxies_refuses_the_switch,
     clients_that_stall_or_leave_do_not_block_a_switch,
     a_frozen_member_does_not_keep_a_watch,
+    slow_handshakes_fail_no_call_and_end_no_watch,
     a_canceled_lock_call_leaves_no_key,
     a_forced_switch_leaves_a_dead_quorate,
     a_client_left_on_etcd_neither_writes_nor_shares_a_lock,

@@ -191,11 +191,7 @@ fn check_users(auth: &Auth, found: &mut Findings) {
     if !auth.is_enabled() {
         return;
     }
-    found.warn(
-        "logins",
-        "authentication is on, and tokens end at a switch",
-        "restart the clients that do not log in again after `invalid auth token`",
-    );
+    found.warn_of_tokens();
     if let Some(names) = names(|user| user.password.is_empty()) {
         found.warn(
             "users",

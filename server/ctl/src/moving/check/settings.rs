@@ -111,7 +111,12 @@ async fn read(
             }
             // With a file, etcd ignores its flags.
             _ if file.is_some() => {}
-            _ => found.unknown(
+            Err(error) => found.unknown(
+                "flags",
+                format!("{url}: {error}"),
+                "check that it runs, and the TLS flags",
+            ),
+            Ok(Err(_)) => found.unknown(
                 "flags",
                 format!("{url} does not show its flags at /debug/vars"),
                 "write them into a file, and pass that as --config-file",

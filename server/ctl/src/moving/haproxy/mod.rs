@@ -250,7 +250,8 @@ impl Haproxy {
                 text += &format!("    server m{number} {address}");
                 text += &transport(url, &tls, suffix.contains("grpc"));
                 text += &match suffix {
-                    "" => " check inter 2s fall 3 rise 1".to_owned(),
+                    // `inter` also limits a check's handshake, which waits behind all others.
+                    "" => " check inter 5s fastinter 1s downinter 1s fall 3 rise 1".to_owned(),
                     _ => format!(" track {store}/m{number}"),
                 };
                 // The proxy answers a client's pings itself, so only it can notice a frozen member.

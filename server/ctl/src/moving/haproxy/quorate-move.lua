@@ -23,6 +23,50 @@ local function wait_for_route(txn)
     txn:set_var("txn.store", route)
 end
 
+-- Each watch stream needs a connection to the store, and after a switch all of them at once. Their
+-- handshakes would delay calls and keepalives for seconds, so only a few watches open at a time. A
+-- turn ends with the response, or after TURN_MILLIS.
+local TURNS_MAX = 8
+local TURN_MILLIS = 500
+local PAUSE_MILLIS_MAX = 2000
+
+-- The start of each turn, by its number.
+local turns, last_turn = {}, 0
+
+local function millis()
+    local now = core.now()
+    return now.sec * 1000 + now.usec // 1000
+end
+
+local function count_turns()
+    local now, count = millis(), 0
+    for number, began in pairs(turns) do
+        -- The wall clock may also have gone back.
+        if math.abs(now - began) < TURN_MILLIS then
+            count = count + 1
+        else
+            turns[number] = nil
+        end
+    end
+    return count
+end
+
+local function wait_for_turn(txn)
+    -- The pauses grow, since thousands of streams that wake often would keep the thread busy.
+    local pause_max = 10
+    while count_turns() >= TURNS_MAX do
+        core.msleep(math.random(pause_max))
+        pause_max = math.min(pause_max + pause_max // 4, PAUSE_MILLIS_MAX)
+    end
+    last_turn = last_turn + 1
+    turns[last_turn] = millis()
+    txn:set_var("txn.turn", last_turn)
+end
+
+local function end_turn(txn)
+    turns[txn:get_var("txn.turn")] = nil
+end
+
 local function count_requests(kind)
     local count = 0
     for name, backend in pairs(core.backends) do
@@ -74,5 +118,7 @@ local function change(applet)
 end
 
 core.register_action("wait_for_route", { "http-req" }, wait_for_route)
+core.register_action("wait_for_turn", { "http-req" }, wait_for_turn)
+core.register_action("end_turn", { "http-res" }, end_turn)
 core.register_service("change", "http", change)
 core.register_service("report", "http", function(applet) respond(applet, 200) end)

@@ -19,12 +19,14 @@ import (
 	"go.etcd.io/etcd/clientv3/concurrency"
 	"go.etcd.io/etcd/pkg/transport"
 	"go.uber.org/zap"
+	"google.golang.org/grpc/metadata"
 )
 
 var (
 	folder   = flag.String("tls", "", "a user's folder from `quoratectl cert add`")
 	password = flag.String("password", "", "root's password")
 	ttl      = flag.Int("ttl", 10, "of the leases, in seconds")
+	streams  = flag.Int("streams", 1, "the number of quiet watches, each on its own stream")
 )
 
 var report struct {
@@ -49,7 +51,7 @@ func main() {
 	client := connect()
 	start := must(client.Put(background, "/clients/start", "")).Header.Revision
 	go watchAll(connect(), start)
-	quiet := connect().Watch(background, "/clients/quiet", clientv3.WithRev(start))
+	quiet := watchQuietKey(connect(), start)
 	holder := must(concurrency.NewSession(connect(), concurrency.WithTTL(*ttl)))
 	held := concurrency.NewMutex(holder, "/clients/lock")
 	must(0, held.Lock(background))
@@ -82,8 +84,10 @@ func main() {
 	must(0, held.Unlock(background))
 	expect(<-acquired == nil, "the waiter has failed")
 	last := must(client.Put(background, "/clients/quiet", "")).Header.Revision
-	response := <-quiet
-	expect(len(response.Events) == 1, "the quiet watch got ", response.Err())
+	for _, watch := range quiet {
+		response := <-watch
+		expect(len(response.Events) == 1, "a quiet watch got ", response.Err())
+	}
 	for watched.Load() < last {
 		time.Sleep(10 * time.Millisecond)
 	}
@@ -143,6 +147,15 @@ func count(client *clientv3.Client, key string) {
 			return client.Put(it, fmt.Sprint(key, "/", round), "", clientv3.WithLease(lease.ID))
 		})
 	}
+}
+
+func watchQuietKey(client *clientv3.Client, start int64) (watches []clientv3.WatchChan) {
+	for number := 0; number < *streams; number++ {
+		// The client shares a stream between the watches that have equal metadata.
+		own := metadata.AppendToOutgoingContext(background, "stream", fmt.Sprint(number))
+		watches = append(watches, client.Watch(own, "/clients/quiet", clientv3.WithRev(start)))
+	}
+	return watches
 }
 
 // Every revision must arrive once, and in order.
