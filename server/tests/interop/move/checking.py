@@ -95,4 +95,23 @@ def an_import_names_what_it_leaves_behind(server, etcd):
                     assert text in follower.output(), follower.output()
 
 
-CASES = [check_lists_all_obstacles_at_once, an_import_names_what_it_leaves_behind]
+def a_dry_run_has_the_conditions_of_its_import(server, etcd):
+    with Cluster(etcd, 1, ["--bcrypt-cost=4"]) as source, Cluster(server, 1) as target:
+        client = Client(source)
+        put(client, "secret")
+        client.enable_auth()
+        command = ["import", f"--from-v3={source.endpoints}", f"--endpoints={target.endpoints}"]
+        command += [f"--from-username=root:{ROOT_PASSWORD}", "--dry-run"]
+        # Only --follow copies the users.
+        assert "widen access" in ctl(server, *command, succeeds=False).stderr
+        assert "1 to write" in ctl(server, *command, "--follow").stdout
+        equal(Client(target).dump_data(), {"kvs": [], "leases": {}})
+        put(Client(target), "other")
+        assert "--prune" in ctl(server, *command, "--follow", succeeds=False).stderr
+
+
+CASES = [
+    check_lists_all_obstacles_at_once,
+    an_import_names_what_it_leaves_behind,
+    a_dry_run_has_the_conditions_of_its_import,
+]

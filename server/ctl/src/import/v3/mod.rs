@@ -43,7 +43,7 @@ impl Import {
                 "--from-v3 and --endpoints name the same cluster",
             ));
         }
-        if self.remote.follow && !self.dry_run {
+        if self.remote.follow {
             return follow::run(self, source, target, options.is_json()).await;
         }
         errln!(
@@ -65,10 +65,7 @@ impl Import {
             let keys = kvs.iter().map(|kv| &*kv.key);
             access.check(keys).map_err(note_nothing_changed)?;
         }
-        let plan = Plan::new("Comparing", &target, self, &snapshot).await?;
-        plan.check_leases()?;
-        omissions::check_sizes(&target, *revision, &plan.writes).await?;
-        self.check_conflicts(name_keys(&plan.conflicts))?;
+        let plan = self.plan_v3(&target, &snapshot).await?;
         if self.dry_run {
             plan.print(options.is_json());
             return Ok(());
@@ -102,6 +99,15 @@ impl Import {
             outln!("Imported and verified {keys} and {leases} at revision {revision}");
         }
         Ok(())
+    }
+
+    /// Fails if the target would refuse a part of the plan. Changes nothing.
+    async fn plan_v3<'a>(&self, target: &Cluster, snapshot: &'a Snapshot) -> Result<Plan<'a>> {
+        let plan = Plan::new("Comparing", target, self, snapshot).await?;
+        plan.check_leases()?;
+        omissions::check_sizes(target, snapshot.revision, &plan.writes).await?;
+        self.check_conflicts(name_keys(&plan.conflicts))?;
+        Ok(plan)
     }
 
     async fn read_v3(&self, source: &Cluster) -> Result<Snapshot> {

@@ -59,6 +59,13 @@ pub(super) async fn run(
     let guard = Guard::new(&source, &target, users, flags.allow_wider_access).await;
     let guard = guard.map_err(note_nothing_changed)?;
     let is_used = check_contents(flags, &source, &target, &guard).await?;
+    if flags.dry_run {
+        let snapshot = flags.read_v3(&source).await?;
+        let keys = snapshot.kvs.iter().map(|kv| &*kv.key);
+        guard.check(keys).map_err(note_nothing_changed)?;
+        flags.plan_v3(&target, &snapshot).await?.print(is_json);
+        return Ok(());
+    }
     // Fails before any other write, unless the target runs quorate and the user is root.
     plan::store(&target, 0, Vec::new()).await?;
 
