@@ -43,7 +43,7 @@ pub(super) struct Member {
 #[derive(Clone, Debug, Default)]
 struct Disk {
     hard_state: HardState,
-    /// The installed snapshot or the setup's checkpoint, if any. The search itself writes none.
+    /// The installed snapshot, if any. A search has no checkpoints, so no other store is on disk.
     tables: Option<Rc<Store>>,
     entries: Vec<Entry>,
     last: WriteSeq,
@@ -179,12 +179,6 @@ impl Member {
 
     pub(super) fn snapshot(&self) -> Store {
         Store::load(self.replica.store().encode()).expect("a saved store loads")
-    }
-
-    /// Saves the store, and drops the log. All of that must have been applied.
-    pub(super) fn checkpoint(&mut self) {
-        self.disk.tables = Some(Rc::new(self.snapshot()));
-        self.disk.entries.clear();
     }
 
     /// Whether `other` has applied more than this one knows to be committed.
@@ -442,6 +436,9 @@ fn start_replica(
         held: None,
         seed: (node_index as u64) << 32 | starts,
     };
+    if !cluster.bounds.starts_with_leader() {
+        return Replica::new(cluster.config.clone(), recovered, now);
+    }
     let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
     options.ticket.clone_from(&cluster.tickets[node_index]);
     let builder = Replica::builder(recovered, options).config(cluster.config.clone());

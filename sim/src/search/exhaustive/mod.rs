@@ -19,10 +19,10 @@
 //!   that is behind it.
 //! * **Not covered:** checkpoints, adding members, requested transfers, TTLs and watches.
 //!
-//! Every search runs the latest cluster format and production's policy. With a plain [`Budget`], all
-//! members have just restarted from one checkpoint. Untouched members are symmetric then, so only
-//! the first is explored. With any other [`Bounds`], or a membership change, the search starts from
-//! an idle cluster, which the first member leads.
+//! A plain [`Budget`] starts with empty disks in format 1. Untouched members are symmetric then, so
+//! only the first is explored. With any other [`Bounds`], or a membership change, the search starts
+//! from an idle cluster in the latest format and with production's policy, which the first member
+//! leads. That has many times the states.
 //!
 //! States are deduplicated by the fingerprints of the members and the checkers.
 
@@ -123,8 +123,7 @@ pub struct Report {
     pub complete: bool,
     /// The number of operations that got a response in some state.
     pub answered: u32,
-    /// The latest entry committed in any state. With a plain [`Budget`], its term and index count
-    /// from the first checkpoint.
+    /// The latest entry committed in any state.
     pub committed: LogId,
     /// A shortest path to a violation, if one was found.
     pub failure: Option<Failure>,

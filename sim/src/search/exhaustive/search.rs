@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_core::codec::encode_message;
 use quorate_core::raft::{Message, MessageBody};
-use quorate_core::{HardState, Index, LogId, Term};
+use quorate_core::{HardState, LogId};
 
 use super::cluster::Cluster;
 use super::fingerprint::fingerprint;
@@ -46,8 +46,6 @@ pub(super) struct Search {
     /// Bit set of the operations that got a response in some state.
     answered: u64,
     committed: LogId,
-    /// The last entry in the checkpoint from which the members begin, or zero.
-    origin: LogId,
 }
 
 #[derive(Clone, Copy)]
@@ -112,7 +110,6 @@ impl Search {
             transitions: 0,
             answered: 0,
             committed: LogId::ZERO,
-            origin: LogId::ZERO,
         };
         let mut checks = search.checks(true);
         for node_index in 0..MEMBERS {
@@ -121,8 +118,6 @@ impl Search {
             started.expect("a member can start from an empty disk");
         }
         let members = setup::start(&mut search.cluster, &mut checks);
-        search.origin = members[0].replica.raft().log_start();
-        search.committed = search.origin;
         let members = std::array::from_fn(|node_index| {
             let member = &members[node_index];
             (search.members).intern(fingerprint(member), || Rc::new(member.clone()))
@@ -159,10 +154,7 @@ impl Search {
             pasts: self.checker_states.len(),
             complete: next == self.states.len(),
             answered: self.answered.count_ones(),
-            committed: LogId {
-                term: Term(self.committed.term.0 - self.origin.term.0),
-                index: Index(self.committed.index.0 - self.origin.index.0),
-            },
+            committed: self.committed,
             failure,
         }
     }

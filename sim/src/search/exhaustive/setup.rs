@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::membership::{ClusterFormat, Identity, MembershipChange};
+use quorate_core::membership::{Identity, MembershipChange};
 use quorate_core::raft::Message;
 
 use super::MEMBERS;
@@ -12,17 +12,19 @@ use super::operations::Request;
 use crate::check::Checks;
 use crate::world::member::node::identity;
 
-/// Elects the first member, which activates the latest format, and adds the learners, all without
-/// faults. Unless the bounds need a leader, every member then restarts from a checkpoint.
+/// If the bounds need it, also elects the first member and adds the learners, without faults.
 pub(super) fn start(cluster: &mut Cluster, checks: &mut Checks) -> Vec<Member> {
     let voters = cluster.bootstrap.nodes().count();
     let mut members: Vec<_> = (0..voters).map(|it| Member::new(cluster, it)).collect();
+    if !cluster.bounds.starts_with_leader() {
+        return members;
+    }
     // A sole voter campaigns as soon as it runs, so any event will do. Others need a timeout.
     let first = match voters {
         1 => MemberEvent::Heartbeat,
         _ => MemberEvent::ElectionTimeout,
     };
-    settle(cluster, &mut members, checks, 0, first);
+    settle(cluster, &mut members, checks, first);
     for node_index in voters..MEMBERS {
         let (id, machine) = (cluster.nodes[node_index], identity(node_index));
         let add = MembershipChange::Add {
@@ -36,35 +38,20 @@ pub(super) fn start(cluster: &mut Cluster, checks: &mut Checks) -> Vec<Member> {
             let operation = cluster.operations.len();
             cluster.operations.push(Request::Change(change));
             let event = MemberEvent::Invocation { operation };
-            settle(cluster, &mut members, checks, 0, event);
+            settle(cluster, &mut members, checks, event);
         }
         cluster.tickets[node_index] = members[0].replica.join_ticket(id);
         members.push(Member::new(cluster, node_index));
-        settle(cluster, &mut members, checks, 0, MemberEvent::Heartbeat);
+        settle(cluster, &mut members, checks, MemberEvent::Heartbeat);
     }
     let committed = members[0].replica.raft().last();
     let is_idle = |member: &Member| member.replica.store().applied() == committed;
     assert!(members.iter().all(is_idle), "all members have caught up");
-    let format = members[0].replica.membership().format();
-    assert_eq!(format, ClusterFormat::LATEST, "the format is active");
-    if !cluster.bounds.starts_with_leader() {
-        for node_index in 0..MEMBERS {
-            members[node_index].checkpoint();
-            let restart = MemberEvent::Crash { keeps_write: false };
-            settle(cluster, &mut members, checks, node_index, restart);
-        }
-    }
     members
 }
 
-/// Handles `event` at the member `first`, and then all messages to the members that have started.
-fn settle(
-    cluster: &Cluster,
-    members: &mut [Member],
-    checks: &mut Checks,
-    first: usize,
-    event: MemberEvent<'_>,
-) {
+/// Handles `event` at the first member, and then all messages to the members that have started.
+fn settle(cluster: &Cluster, members: &mut [Member], checks: &mut Checks, event: MemberEvent<'_>) {
     let mut handle = |node_index: usize, event: MemberEvent<'_>| {
         let mut outcome = Outcome::default();
         if let Some(member) = members.get_mut(node_index) {
@@ -76,7 +63,7 @@ fn settle(
             .into_iter()
             .map(move |(to, message)| (node_index, to, message))
     };
-    let mut network: VecDeque<(usize, usize, Message)> = handle(first, event).collect();
+    let mut network: VecDeque<(usize, usize, Message)> = handle(0, event).collect();
     while let Some((from, to, message)) = network.pop_front() {
         let message = &message;
         network.extend(handle(to, MemberEvent::Deliver { from, message }));
