@@ -53,23 +53,42 @@ impl Cursor {
         revision: i64,
         model: &Mvcc,
     ) -> Verdict {
-        let expected = || model.events(&self.filter, self.next, revision);
         let is_next = self.is_created && (self.next..=model.revision).contains(&revision);
-        let without_previous = |it: &KeyEvent| (it.is_delete, it.kv.clone());
-        let is_exact = is_next
-            && match self.omits_previous {
-                true => expected()
-                    .map(without_previous)
-                    .eq(events.iter().map(without_previous)),
-                false => expected().eq(events),
-            };
-        ensure(is_exact, "A4", &[node_index], || {
-            let expected = Vec::from_iter(expected());
-            format!(
-                "{self:?} receives {events:?} through revision {revision}; expected {expected:?}"
-            )
+        ensure(is_next, "A4", &[node_index], || {
+            format!("{self:?} receives events through the wrong revision {revision}")
         })?;
+        self.compare(node_index, events, revision, model)?;
         self.advance(node_index, revision)
+    }
+
+    /// Reports the first event that differs from the model's.
+    fn compare(
+        &self,
+        node_index: usize,
+        events: &[KeyEvent],
+        revision: i64,
+        model: &Mvcc,
+    ) -> Verdict {
+        let is_same = |one: &KeyEvent, other: &KeyEvent| match self.omits_previous {
+            true => (one.is_delete, &one.kv) == (other.is_delete, &other.kv),
+            false => one == other,
+        };
+        let mut model_events = model.events(&self.filter, self.next, revision);
+        for position in 0..=events.len() {
+            let (received, expected) = (events.get(position), model_events.next());
+            let is_right = match (received, expected) {
+                (Some(received), Some(expected)) => is_same(received, expected),
+                (received, expected) => received.is_none() && expected.is_none(),
+            };
+            ensure(is_right, "A4", &[node_index], || {
+                let (keys, first) = (&self.filter.keys, self.next);
+                format!(
+                    "a watch of {keys:?} gets the revisions {first} to {revision}, but its event \
+                     {position} is {received:?} instead of {expected:?}"
+                )
+            })?;
+        }
+        Ok(())
     }
 
     /// A5: all events through `revision` were delivered, and none after it.
