@@ -124,7 +124,8 @@ impl Readiness<'_> {
         let leases = name_keys(synced.differing_leases.iter().map(|id| format!("{id:x}")));
         if let Some(leases) = leases.filter(|_| synced.is_current)
             // A lease may just have ended.
-            && !(self.copier.sync(false).await?.differing_leases).is_disjoint(&synced.differing_leases)
+            && let again = self.copier.sync(false).await?.differing_leases
+            && !again.is_disjoint(&synced.differing_leases)
         {
             let fix = "revoke them in the primary, or delete their keys";
             found.fail("leases", format!("these leases differ: {leases}"), fix);

@@ -21,7 +21,7 @@ pub(super) struct State {
     pub(super) phase: Phase,
     /// A random number, which quorate stores too, so that only one directory directs it.
     pub(super) owner: u64,
-    /// The last epoch that this directory has requested. If quorate has a later one, it is outdated.
+    /// The last epoch that this directory has requested. A later one in quorate outdates it.
     pub(super) epoch: u64,
     pub(super) etcd_cluster: u64,
     /// The URLs of its members at a one-way switch. A mistyped one would seem to have stopped.

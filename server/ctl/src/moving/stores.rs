@@ -121,7 +121,8 @@ impl Stores {
         }
         if found.epoch > self.requested_epoch.get() {
             return Err(Error::new(
-                "--state-dir is an outdated copy; use the current one, or a new one with --take-over",
+                "--state-dir is an outdated copy; use the current one, or a new one with \
+                 --take-over",
             ));
         }
         Ok(())
