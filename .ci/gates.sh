@@ -290,6 +290,9 @@ gate_exhaust() {
 --elections 0 --lapses 0 --operations w --heartbeats 1
 --elections 0 --lapses 0 --operations rr --heartbeats 1 --pipeline
 SEARCHES
+    # A crash during the demotion of a follower, and of the leader.
+    printf '%s\n' d s |
+        xargs -P 2 -L 1 "$simulator" exhaust --crashes 1 --slow 0 --elections 0 --lapses 0 --operations
 }
 
 gate_instructions() {
