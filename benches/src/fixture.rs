@@ -2,16 +2,16 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::protocol::PeerMessage;
+use quorate_core::membership::ClusterFormat;
 use quorate_core::raft::Status;
 use quorate_core::replica::{Input, Output};
 use quorate_core::store::{
     Command, Content, Delete, Operation, Path, Put, Scope, Settings, Store, When,
 };
 use quorate_core::{
-    ClusterTime, Config, Duration, Index, Instant, LogId, NodeId, Replica, RequestId, Term,
+    ClusterTime, Duration, Index, Instant, LogId, RecoveredState, Replica, RequestId, Term,
 };
-use quorate_core_testing::{Disk, bootstrap_record};
+use quorate_core_testing::{Member, Packet, bootstrap_record, handshakes, replica_builder};
 
 /// Keys in one directory.
 pub const DIRECTORY_KEYS: usize = 1000;
@@ -127,122 +127,126 @@ impl Applier {
     }
 }
 
-/// A message between two replicas.
+/// A member whose disk takes no time. Writes and checkpoints are discarded, because storing them in
+/// memory would be measured too.
 #[derive(Debug)]
-struct Packet {
-    from: NodeId,
-    to: NodeId,
-    message: PeerMessage,
-}
-
-/// Replicas whose disks and messages take no time. Writes and checkpoints are discarded, because
-/// storing them in memory would be measured too.
-#[derive(Debug)]
-pub struct Cluster {
-    replicas: Vec<Replica>,
-    packets: VecDeque<Packet>,
-    now: Instant,
-    leader: usize,
-    requests: u64,
+struct DisklessMember {
+    replica: Replica,
     replies: usize,
 }
 
-impl Cluster {
-    /// Creates a cluster of `members` and elects a leader.
-    #[must_use]
-    pub fn new(members: u8) -> Self {
-        let bootstrap = bootstrap_record("bench", members);
-        let replicas = bootstrap.nodes().zip(1..).map(|((node, _), seed)| {
-            let recovered = Disk::default().recover(&bootstrap, node, seed);
-            Replica::new(Config::default(), recovered, Instant(1))
-        });
-        let mut cluster = Self {
-            replicas: replicas.collect(),
-            packets: VecDeque::new(),
-            now: Instant(1),
-            leader: 0,
-            requests: 0,
-            replies: 0,
-        };
-        cluster.elect();
-        cluster.run(vec![short_history()]);
-        cluster
+impl Member for DisklessMember {
+    fn replica(&self) -> &Replica {
+        &self.replica
     }
 
-    /// Proposes `commands` at once and runs until each has a response.
-    pub fn run(&mut self, commands: Vec<Command>) {
-        let expected = self.replies + commands.len();
-        for command in commands {
-            self.requests += 1;
-            let request = RequestId(self.requests);
-            let input = Input::Propose { request, command };
-            self.replicas[self.leader].handle_input(self.now, input);
-        }
-        self.settle();
-        assert_eq!(self.replies, expected, "every proposal gets a reply");
-        // Advance time, or check-quorum would never see contact with a peer.
-        self.now = self.now + Duration::from_micros(10);
-    }
-
-    /// The leader's status.
-    #[must_use]
-    pub fn status(&self) -> Status {
-        self.replicas[self.leader].status()
-    }
-
-    fn elect(&mut self) {
-        loop {
-            self.settle();
-            let is_leader = |replica: &Replica| replica.raft().is_leader();
-            if let Some(leader) = self.replicas.iter().position(is_leader) {
-                self.leader = leader;
-                return;
-            }
-            self.now = self.now + Duration::from_millis(10);
-        }
-    }
-
-    /// Runs until all replicas are idle.
-    fn settle(&mut self) {
-        loop {
-            for member in 0..self.replicas.len() {
-                while let Some(output) = self.replicas[member].poll_output(self.now) {
-                    self.handle(member, output);
-                }
-            }
-            let Some(Packet { from, to, message }) = self.packets.pop_front() else {
-                return;
-            };
-            let receiver = self.replicas.iter_mut().find(|r| r.raft().id() == to);
-            let receiver = receiver.expect("messages go to members");
-            receiver.handle_input(self.now, Input::Receive { from, message });
-        }
+    fn handle_input(&mut self, now: Instant, input: Input) {
+        self.replica.handle_input(now, input);
     }
 
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "other outputs need no action"
     )]
-    fn handle(&mut self, member: usize, output: Output) {
-        let replica = &mut self.replicas[member];
+    fn poll(&mut self, now: Instant, network: &mut VecDeque<Packet>) -> bool {
+        let Some(output) = self.replica.poll_output(now) else {
+            return false;
+        };
         match output {
             Output::Persist(write) => {
                 let through = write.seq;
-                replica.handle_input(self.now, Input::Persisted { through });
+                self.handle_input(now, Input::Persisted { through });
             }
             Output::Send { to, message } => {
-                let from = replica.raft().id();
-                self.packets.push_back(Packet { from, to, message });
+                let from = self.replica.raft().id();
+                network.push_back(Packet { from, to, message });
             }
             Output::Checkpoint(changes) => {
                 let applied = changes.applied;
-                replica.handle_input(self.now, Input::Checkpointed { applied });
+                self.handle_input(now, Input::Checkpointed { applied });
             }
             Output::Reply { result, .. } => {
                 result.expect("the leader accepts proposals");
                 self.replies += 1;
             }
             _ => {}
+        }
+        true
+    }
+}
+
+/// Replicas with production's settings, whose disks and messages take no time.
+#[derive(Debug)]
+pub struct Cluster {
+    inner: quorate_core_testing::Cluster<DisklessMember>,
+    leader: usize,
+    requests: u64,
+}
+
+impl Cluster {
+    /// Creates a cluster of `members`, elects a leader and activates the latest format.
+    #[must_use]
+    pub fn new(members: u8) -> Self {
+        let (bootstrap, now) = (bootstrap_record("bench", members), Instant(1));
+        let members = bootstrap.nodes().zip(1..).map(|((node, _), seed)| {
+            let recovered = RecoveredState::empty(bootstrap.clone(), node, seed);
+            let mut replica = replica_builder(recovered).start(now);
+            handshakes(&bootstrap, node).for_each(|it| replica.handle_input(now, it));
+            DisklessMember {
+                replica,
+                replies: 0,
+            }
+        });
+        let mut cluster = Self {
+            inner: quorate_core_testing::Cluster::new(members.collect(), now),
+            leader: 0,
+            requests: 0,
+        };
+        cluster.elect();
+        cluster.run(vec![short_history()]);
+        let format = cluster.leader().replica.membership().format();
+        assert_eq!(format, ClusterFormat::LATEST, "the format is active");
+        cluster
+    }
+
+    /// Proposes `commands` at once and runs until each has a response.
+    pub fn run(&mut self, commands: Vec<Command>) {
+        let expected = self.leader().replies + commands.len();
+        for command in commands {
+            self.requests += 1;
+            let request = RequestId(self.requests);
+            let input = Input::Propose { request, command };
+            self.inner.members[self.leader].handle_input(self.inner.now, input);
+        }
+        while self.inner.run_round() {}
+        assert_eq!(
+            self.leader().replies,
+            expected,
+            "every proposal gets a reply"
+        );
+        // Advance time, or check-quorum would never see contact with a peer.
+        self.inner.now = self.inner.now + Duration::from_micros(10);
+    }
+
+    /// The leader's status.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.leader().replica.status()
+    }
+
+    fn leader(&self) -> &DisklessMember {
+        &self.inner.members[self.leader]
+    }
+
+    fn elect(&mut self) {
+        loop {
+            while self.inner.run_round() {}
+            let is_leader = |member: &DisklessMember| member.replica.raft().is_leader();
+            if let Some(leader) = self.inner.members.iter().position(is_leader) {
+                self.leader = leader;
+                return;
+            }
+            self.inner.now = self.inner.now + Duration::from_millis(10);
         }
     }
 }

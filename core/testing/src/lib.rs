@@ -1,13 +1,16 @@
 //! Runs a replica in memory, for core's tests, the fuzz targets and the benchmarks.
 //!
 //! A [`Driver`] carries out a replica's writes and checkpoints on a [`Disk`], when its user decides
-//! that they complete. The disk's [`Log`] is also the reference model of the write-ahead log.
+//! that they complete. The disk's [`Log`] is also the reference model of the write-ahead log. A
+//! [`Cluster`] connects several members.
 #![forbid(unsafe_code)]
 
+mod cluster;
 mod disk;
 mod driver;
 mod log;
 
+pub use cluster::{Cluster, Member, Packet, handshakes, replica_builder};
 pub use disk::{Checkpoint, Disk};
 pub use driver::Driver;
 pub use log::Log;
