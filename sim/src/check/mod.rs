@@ -480,6 +480,10 @@ impl Checks {
                     record.within_capacity.insert(*request);
                 }
             }
+            // A paced write waits, and reports the overload only if its client gives up first.
+            Input::Cancel { request } if record.decisions.was_paced(*request) => {
+                record.within_capacity.remove(request);
+            }
             Input::Shutdown => {
                 record.maintenance.on_shutdown();
                 record.shutdown_term = Some(replica.raft().hard_state().term);

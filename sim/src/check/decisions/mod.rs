@@ -72,6 +72,11 @@ impl Member {
         self.throttle.was_behind && self.throttle.has_low_margin
     }
 
+    /// Whether the pending write `request` may have had to wait for its time slot.
+    pub(super) fn was_paced(&self, request: RequestId) -> bool {
+        self.requests.was_paced(request)
+    }
+
     pub(super) fn on_input(&mut self, input: &Input) {
         if let Input::Cancel { request } = input {
             self.requests.cancel(*request);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_core::membership::MembershipChange;
 use quorate_core::replica::{Impairment, Input, Reply};
 use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusal, When};
-use quorate_core::{Failover, Index, Replica, RequestError, RequestId};
+use quorate_core::{Failover, Index, Instant, Replica, RequestError, RequestId};
 
 use crate::check::consistency::linearizability::Invocation;
 use crate::check::limits::idle::PendingCounts;
@@ -53,6 +53,8 @@ struct Justifications {
     /// This member is a follower with a full disk, and lacks committed entries.
     stalled: bool,
     overloaded: bool,
+    /// This member, as leader, delays new data for a slow checkpoint or a peer that catches up.
+    paced: bool,
     /// This member has sent the request's client away as [`Impairment::Isolated`].
     isolated: bool,
     /// Likewise, as [`Impairment::Lagging`]. J8 checks that both impairments are real.
@@ -79,6 +81,11 @@ impl Requests {
         self.0
             .entry(request)
             .and_modify(|pending| pending.is_cancelled = true);
+    }
+
+    pub(super) fn was_paced(&self, request: RequestId) -> bool {
+        let pending = self.0.get(&request);
+        pending.is_some_and(|it| it.justifications.paced)
     }
 
     fn keepalives(&self) -> usize {
@@ -113,6 +120,11 @@ pub(crate) const fn failover_of_input(input: &Input) -> Failover {
     } else {
         Failover::Immediate
     }
+}
+
+fn paces(replica: &Replica, now: Instant) -> bool {
+    let has_slow_peer = || (replica.member_progress(now).values()).any(|it| it.slows_writes);
+    replica.raft().is_leader() && (replica.is_paced() || has_slow_peer())
 }
 
 fn is_refresh(put: &Put) -> bool {
@@ -236,12 +248,14 @@ impl Checks {
         let (record, raft) = (&mut self.records[node_index], replica.raft());
         let no_space = record.is_disk_full || replica.is_quorum_full();
         let member = &mut record.decisions;
-        let may_refuse_all = member.may_refuse_all();
+        let (may_refuse_all, now) = (member.may_refuse_all(), member.now());
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
         for (request, pending) in &mut member.requests.0 {
             let is_sent_away = replica.sends_away(failover_of(request.0));
             let cause = replica.impairment().filter(|_| is_sent_away);
             pending.justifications.no_space |= no_space;
+            pending.justifications.paced |=
+                matches!(pending.kind, Kind::NewData | Kind::CheckedWrite) && paces(replica, now);
             pending.justifications.isolated |= cause == Some(Impairment::Isolated);
             pending.justifications.lagging |= cause == Some(Impairment::Lagging);
             let is_stalled = replica.impairment() == Some(Impairment::StalledByFullDisk);
