@@ -26,6 +26,12 @@ use crate::text::convert_via_text;
 
 const SPARES: usize = 6;
 
+/// The steps after which the fault phase ends, even if operations are left. Some bugs show only
+/// late, so one run in [`RUNS_PER_LONG_RUN`] has the higher limit.
+const FAULT_STEPS_MAX: u64 = 25_000;
+const LONG_FAULT_STEPS_MAX: u64 = 200_000;
+const RUNS_PER_LONG_RUN: u64 = 8;
+
 /// Which faults and loads a run prefers. For membership changes, see [`Run::churn`], and
 /// for v3 clients [`Run::with_v3`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -238,7 +244,7 @@ pub struct Options {
     pub members: usize,
     /// The number of clients.
     pub clients: usize,
-    /// The fault phase ends after this many client operations.
+    /// The fault phase ends after this many client operations, or earlier if they take many steps.
     pub operations: u64,
     /// The mean time between two operations of a client.
     pub think: Duration,
@@ -365,6 +371,17 @@ impl Options {
     pub(crate) fn purges(&self) -> bool {
         let mut draw = Seed::new(self.run.number()).draw(Purpose::Options, u64::MAX, 1);
         self.run.has_v3() && !self.keeps_history() && draw.one_in(3)
+    }
+
+    pub(crate) fn fault_steps_max(&self) -> u64 {
+        let mut draw = Seed::new(self.run.number()).draw(Purpose::Options, u64::MAX, 2);
+        // These two are about what happens over a long time.
+        let needs_time = matches!(self.run.profile, Profile::LongQuiet | Profile::LeaderKiller);
+        if needs_time || draw.one_in(RUNS_PER_LONG_RUN) {
+            LONG_FAULT_STEPS_MAX
+        } else {
+            FAULT_STEPS_MAX
+        }
     }
 
     /// The longest election timeout. Most durations in a run are multiples of it.

@@ -174,6 +174,8 @@ impl Index {
             self.cached.len() <= limits.cached_runs_max,
             "too many runs are cached"
         );
+        let mut cached = Vec::from_iter(self.cached.iter().copied());
+        cached.sort_unstable();
         for (&first, run) in &self.runs {
             assert!(
                 is_in_file(first, &run.start) && is_in_file(run.last_index, &run.start),
@@ -186,7 +188,7 @@ impl Index {
             );
             if let Some(entries) = &run.entries {
                 assert!(
-                    self.cached.contains(&first),
+                    cached.binary_search(&first).is_ok(),
                     "a cached run would never be dropped"
                 );
                 assert!(entries.len() <= limits.run_values_max, "a run is too long");

@@ -3,6 +3,7 @@
 //!
 //! `queues.rs` checks writes and reads that are refused as busy, and `quota.rs` the quota.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -250,12 +251,14 @@ impl Checks {
         let member = &mut record.decisions;
         let (may_refuse_all, now) = (member.may_refuse_all(), member.now());
         let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
+        let is_pacing = LazyCell::new(|| paces(replica, now));
         for (request, pending) in &mut member.requests.0 {
             let is_sent_away = replica.sends_away(failover_of(request.0));
             let cause = replica.impairment().filter(|_| is_sent_away);
             pending.justifications.no_space |= no_space;
-            pending.justifications.paced |=
-                matches!(pending.kind, Kind::NewData | Kind::CheckedWrite) && paces(replica, now);
+            if matches!(pending.kind, Kind::NewData | Kind::CheckedWrite) {
+                pending.justifications.paced |= *is_pacing;
+            }
             pending.justifications.isolated |= cause == Some(Impairment::Isolated);
             pending.justifications.lagging |= cause == Some(Impairment::Lagging);
             let is_stalled = replica.impairment() == Some(Impairment::StalledByFullDisk);

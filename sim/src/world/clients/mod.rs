@@ -24,6 +24,8 @@ pub(crate) struct Clients {
     all: Vec<Client>,
     pub(in crate::world) paths: Vec<Path>,
     pub(crate) operations_started: u64,
+    /// Whether the last operation of the fault phase has started.
+    are_done: bool,
     watches_opened: u64,
     pub(in crate::world) recorded: Option<Vec<PlannedOperation>>,
 }
@@ -36,6 +38,7 @@ impl Clients {
                 .collect(),
             paths: options.mix.paths(seed),
             operations_started: 0,
+            are_done: false,
             watches_opened: 0,
             recorded: is_recorded.then(Vec::new),
         }

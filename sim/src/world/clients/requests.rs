@@ -95,10 +95,12 @@ impl Simulation {
             let next = script.operations.get_mut(&client)?.pop_front()?;
             return Some(next.wanted.clone());
         }
-        if self.clients.operations_started >= self.ctx.options.operations {
+        if self.clients.are_done {
             return None;
         }
-        if self.clients.operations_started + 1 == self.ctx.options.operations {
+        self.clients.are_done = self.clients.operations_started + 1 >= self.ctx.options.operations
+            || self.ctx.trace.steps() >= self.ctx.options.fault_steps_max();
+        if self.clients.are_done {
             self.ctx.schedule_now(Event::Heal);
         }
         let preferred = &self.nodes[self.clients[client].favourite];
