@@ -24,6 +24,9 @@ const STOPPED_MIN: Duration = Duration::from_secs(30);
 /// A thorough sync may download a snapshot of etcd 3.4.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// A hold begins once the copy catches up within this time, or no longer gains on the primary.
+const GAP_MAX: Duration = Duration::from_millis(100);
+
 /// How long `--force` waits for each store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -238,11 +241,28 @@ impl<'a> Switch<'a> {
         self.settle().await?;
         let mut found = self.readiness.examine().await;
         if found.have_passed() {
-            let synced = timeout(SYNC_TIMEOUT, self.readiness.copier.sync(true)).await;
+            let synced = timeout(SYNC_TIMEOUT, self.close_the_gap()).await;
             synced.map_err(|_| Error::new("the copy has stalled; nothing was changed"))??;
         }
         found.keep_problems();
         Ok(found)
+    }
+
+    /// A thorough sync pauses the replay, for seconds if there are many leases. The writes of that
+    /// time are replayed now, since clients would wait for them during the hold.
+    async fn close_the_gap(&self) -> Result<()> {
+        let copier = self.readiness.copier;
+        copier.sync(true).await?;
+        let mut previous = Duration::MAX;
+        loop {
+            let began = Instant::now();
+            copier.sync(false).await?;
+            let elapsed = began.elapsed();
+            if elapsed <= GAP_MAX || elapsed >= previous {
+                return Ok(());
+            }
+            previous = elapsed;
+        }
     }
 
     /// Refuses only a switch that would make matters worse.

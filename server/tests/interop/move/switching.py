@@ -270,6 +270,13 @@ def interrupt(move, store, step, victim):
     return is_reached
 
 
+def await_lost_calls(move):
+    """A call that etcd forwarded to a killed leader lasts until its deadline, and blocks a switch."""
+    for url in move.public:
+        report = f"{url}/quorate-move"
+        eventually("no calls", lambda it=report: request("GET", it).json()["calls"] == 0)
+
+
 def victims(move):
     proxies = [lambda: move.proxies[0]] if move.proxies else []
     return [lambda: move.process, *proxies, move.etcd.leader, move.quorate.leader]
@@ -279,11 +286,13 @@ def kills_during_a_reversible_switch(server, etcd, stride=7):
     """The clients would notice a second writable store, and so would the copy."""
     with Move(server, etcd, 3) as move:
         move.start()
-        clients, kills = move.enter_context(Clients(move, "-ttl=30")), 0
+        # On a busy machine, a debug build replays only about 100 revisions a second into etcd.
+        clients, kills = move.enter_context(Clients(move, "-ttl=30", "-pause=400ms")), 0
         for number, victim in enumerate(victims(move)):
             for step in range((3 + number) % stride, 15, stride):
                 for store in "quorate", "etcd":
                     kills += interrupt(move, store, step, victim())
+                    await_lost_calls(move)
                     move.ready()
                     move.switch(store)
         report = clients.finish()

@@ -26,6 +26,7 @@ var (
 	folder   = flag.String("tls", "", "a user's folder from `quoratectl cert add`")
 	password = flag.String("password", "", "root's password")
 	ttl      = flag.Int("ttl", 10, "of the leases, in seconds")
+	pause    = flag.Duration("pause", 50*time.Millisecond, "between the rounds of each writer")
 	streams  = flag.Int("streams", 1, "the number of quiet watches, each on its own stream")
 )
 
@@ -116,7 +117,7 @@ func connect() *clientv3.Client {
 func count(client *clientv3.Client, key string) {
 	acknowledged := 0
 	for round := 0; !isStopping.Load(); round++ {
-		time.Sleep(50 * time.Millisecond)
+		time.Sleep(*pause)
 		read, ok := call(func(it context.Context) (*clientv3.GetResponse, error) {
 			return client.Get(it, key)
 		})
