@@ -1,6 +1,7 @@
 //! Tests how a member handles unexpected votes and terms, and when a leader gives up leadership.
 
 use quorate_core::raft::MessageBody;
+use quorate_core::replica::Input;
 use quorate_core::{Config, LogId, Term};
 
 use crate::fixtures::{
@@ -101,4 +102,31 @@ fn a_leader_with_a_stalled_disk_transfers_leadership() {
     );
     run_heartbeats(&mut member, 2);
     assert!(has_transferred(&member));
+}
+
+/// Among five voters the candidate can win without this member, whose next term would depose it.
+#[test]
+fn a_hurrying_member_waits_for_a_candidate_whose_log_is_shorter() {
+    let heartbeat = Config::default().heartbeat_interval;
+    let pre_vote = MessageBody::PreVote { last: id(2, 1) };
+    let campaigns_within_a_heartbeat = |member: &mut Member| {
+        member.outputs.clear();
+        for _ in 0..20 {
+            member.advance_clock(heartbeat / 20);
+            member.poll();
+        }
+        member.outputs.count_sent(&pre_vote) > 0
+    };
+    let mut member = Member::first_of(5).into_follower(2);
+    let peer = member.node_id(2);
+    member.input(Input::PeerGone { peer });
+    assert!(campaigns_within_a_heartbeat(&mut member));
+
+    let vote = MessageBody::Vote {
+        last: id(1, 1),
+        transfer: false,
+    };
+    member.deliver(3, 2, vote);
+    assert_eq!(member.outputs.count_sent(&VOTE_REJECTED), 1);
+    assert!(!campaigns_within_a_heartbeat(&mut member));
 }

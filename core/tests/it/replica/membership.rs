@@ -6,8 +6,10 @@ use quorate_core::raft::{Configuration, MessageBody};
 use quorate_core::store::Store;
 use quorate_core::{Config, DiskId, Duration, Index, NodeId, RequestError};
 
-use crate::fixtures::{add_learner, add_voter, identity, membership_error, peer_urls, set};
-use crate::harness::{Cluster, SentMessage, Setup};
+use crate::fixtures::{
+    add_learner, add_voter, identity, membership_error, peer_urls, set, set_sized,
+};
+use crate::harness::{Cluster, Completion, SentMessage, Setup};
 
 /// Long enough for an election, and for every member to learn its result.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
@@ -380,4 +382,25 @@ fn leadership_moves_only_to_an_available_voter() {
     );
     assert_eq!(transfer(leader, up), Ok(()));
     assert_eq!(cluster.leader(), up);
+}
+
+/// Under lasting overload, writes take any space that a commit frees.
+#[test]
+fn a_change_is_appended_although_writes_fill_the_uncommitted_log() {
+    let mut setup = Setup::with_format(ClusterFormat::LATEST);
+    setup.config.uncommitted_bytes_max = 10_000;
+    let mut cluster = Cluster::with_setup(3, &setup);
+    let [leader, first, second] = cluster.leader_first();
+    cluster.run_for(SETTLE_TIME);
+    for follower in [first, second] {
+        cluster.member(follower).write_completion = Completion::Manual;
+    }
+    cluster.member(leader).propose(set_sized("/big", 10_000));
+    cluster.member(leader).poll();
+    let write = cluster.replica(leader).raft().last().index;
+    cluster.submit_change(leader, add_learner(4));
+    cluster.run_for(Duration::from_millis(500));
+    let status = cluster.replica(leader).status();
+    assert!(status.committed < write);
+    assert_eq!(status.last.index, write.next());
 }

@@ -11,6 +11,7 @@ mod forwarding;
 mod join;
 mod membership;
 mod outages;
+mod pipelining;
 mod policy;
 mod read_index;
 mod requests;

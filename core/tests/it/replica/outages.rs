@@ -1,10 +1,13 @@
 //! Tests TTLs across outages and leader changes, and the remaining times that members report.
 
-use quorate_core::raft::MessageBody;
+use std::num::NonZeroUsize;
+
+use quorate_core::raft::{Forwarded, MessageBody};
+use quorate_core::store::v3::Request;
 use quorate_core::{Duration, NodeId, V2Index};
 
-use crate::fixtures::{millis, path, seconds, set, set_with_ttl};
-use crate::harness::Cluster;
+use crate::fixtures::{matched, millis, path, seconds, set, set_with_ttl, with_id};
+use crate::harness::{Cluster, Member};
 
 /// The remaining TTL of `/key` that a linearizable read at `member` reports, if the key exists.
 fn remaining_ttl(cluster: &mut Cluster, member: NodeId) -> Option<Duration> {
@@ -107,4 +110,60 @@ fn a_follower_with_a_fast_clock_reports_a_new_ttl_in_full() {
     let ttl = seconds(5);
     cluster.write(leader, set_with_ttl("/key", ttl)).unwrap();
     assert_eq!(remaining_ttl(&mut cluster, follower), Some(ttl));
+}
+
+#[test]
+fn a_follower_with_a_fast_clock_reports_the_first_v3_lease_in_full() {
+    let mut cluster = Cluster::new(3);
+    let [leader, follower, _] = cluster.leader_first();
+    let member = cluster.member(follower);
+    // A store that divides its work into steps grants the lease before it applies the entry.
+    member.update_policy(|policy| policy.removal_step = NonZeroUsize::new(100));
+    member.advance_clock(millis(3_600));
+    member.read_local("/", V2Index::ZERO);
+
+    let grant = cluster.submit(leader, |it| it.call(Request::Grant { id: 1, ttl: 5 }));
+    let granted_at = cluster.reply(grant).unwrap().header.now;
+    assert_eq!(cluster.read(follower).unwrap().header.now, granted_at);
+}
+
+/// Lets `span` pass at a leader whose peers respond, but have stored no entry after `stored`.
+fn stall_commits(leader: &mut Member, stored: u64, span: Duration) {
+    let end = leader.now + span;
+    while leader.now < end {
+        leader.advance_clock(millis(100));
+        leader.deliver(2, 1, matched(stored));
+        leader.deliver(3, 1, matched(stored));
+    }
+}
+
+/// The follower that forwarded a write may learn of its commit one commit delay after the leader.
+#[test]
+fn a_forwarded_ttl_allows_for_a_slow_commit_while_cluster_time_is_stopped() {
+    let (ttl, commit_delay) = (seconds(3), millis(800));
+    // Cluster time stops 1.5 s after the last commit: before this write's append, or after it.
+    for stalled in [millis(1600), millis(1200)] {
+        let mut leader = Member::leader_of(3);
+        leader.propose(set_with_ttl("/other", seconds(600)));
+        leader.poll();
+        leader.acknowledge_all(2);
+        stall_commits(&mut leader, 2, stalled);
+        let requests = vec![Forwarded {
+            ticket: 1,
+            command: with_id("id", set_with_ttl("/key", ttl)).into(),
+        }];
+        leader.deliver(2, 1, MessageBody::Propose { requests });
+        stall_commits(&mut leader, 2, commit_delay);
+        leader.acknowledge_all(2);
+
+        let committed = leader.now;
+        while leader.store().get(&path("/key"), false).is_ok() {
+            assert!(leader.now.since(committed) < 3 * ttl, "the key must expire");
+            leader.advance_clock(millis(20));
+            leader.poll();
+            leader.acknowledge_all(2);
+        }
+        let lifetime = leader.now.since(committed);
+        assert!(lifetime >= ttl + commit_delay, "{lifetime:?}, {stalled:?}");
+    }
 }

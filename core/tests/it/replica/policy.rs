@@ -4,15 +4,18 @@
 
 use std::num::NonZeroUsize;
 
+use quorate_core::raft::MessageBody;
 use quorate_core::replica::{Input, ReplyBody};
 use quorate_core::store::{
-    Command, Consistency, Content, Operation, Publish, Refusal, When, slices_to_evict,
+    Append, Command, Consistency, Content, Operation, Publish, Refusal, When, slices_to_evict,
 };
-use quorate_core::{ClusterTime, Config, Duration, EndReason, NodeId, V2Index, WatchId};
+use quorate_core::{
+    ClusterTime, Config, Duration, EndReason, Index, LogId, NodeId, V2Index, WatchId,
+};
 
 use crate::fixtures::{
-    command, delete_tree, millis, refusal, seconds, set, set_sized, set_slice_bytes, v2_put,
-    with_id,
+    PRE_VOTE_GRANTED, VOTE_GRANTED, command, delete_tree, millis, path, refusal, seconds, set,
+    set_sized, set_slice_bytes, v2_put, with_id,
 };
 use crate::harness::{EndedWatch, Member};
 
@@ -173,6 +176,23 @@ fn above_the_quota_only_growth_is_refused() {
 }
 
 #[test]
+fn an_in_order_key_in_the_root_may_fill_the_quota_exactly() {
+    let post = |bytes| {
+        command(Operation::Append(Append {
+            directory: path("/"),
+            value: Some(vec![b'x'; bytes].into()),
+            ttl: None,
+        }))
+    };
+    let mut member = Member::single(Config::default());
+    member.update_policy(|policy| policy.quota_bytes = Some(2000));
+    let largest_value = 2000 - 2 * 128 - "/".len() - "/00000000000000000001".len();
+    assert_over_quota(&mut member, post(largest_value + 1));
+    member.write(post(largest_value)).unwrap();
+    assert_eq!(member.store().live_bytes(), 2000);
+}
+
+#[test]
 fn writes_in_flight_count_against_the_quota() {
     let mut member = Member::single(Config::default());
     member.update_policy(|policy| policy.quota_bytes = Some(2000));
@@ -290,4 +310,22 @@ fn only_a_new_cluster_reserves_the_first_indexes() {
             "only / and /a exist"
         );
     }
+}
+
+/// The next input may be one that must have no effect, such as a disruptive vote request.
+#[test]
+fn the_first_indexes_are_reserved_by_the_input_that_elects_the_leader() {
+    let mut member = Member::first_of(3);
+    member.update_policy(|policy| policy.reserve_first_indexes = true);
+    member.start_campaign();
+    member.deliver(2, 1, PRE_VOTE_GRANTED);
+    member.receive(2, 1, VOTE_GRANTED);
+    let last = member.replica.raft().last();
+    assert_eq!(last.index, Index(3), "an empty entry and two commands");
+    let vote = MessageBody::Vote {
+        last: LogId::ZERO,
+        transfer: false,
+    };
+    member.receive(3, 2, vote);
+    assert_eq!(member.replica.raft().last(), last);
 }

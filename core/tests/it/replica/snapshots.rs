@@ -250,6 +250,24 @@ fn a_snapshot_makes_the_outcome_of_a_proposal_with_an_id_unknown() {
     }
 }
 
+/// In an idle cluster, no later entry would show that the proposal is lost.
+#[test]
+fn a_proposal_that_cannot_follow_a_snapshot_is_forwarded_at_once() {
+    let mut member = Member::leader_of(3);
+    let covered = member.propose(set("/covered"));
+    member.propose(set("/beyond"));
+    member.poll();
+    member.deliver(3, 2, append(id(2, 2), &[], 0));
+    let mut store = Store::new();
+    store.skip(id(1, 1), entry(1, 1).stamp);
+    store.skip(id(2, 2), entry(2, 2).stamp);
+    deliver_snapshot(&mut member, store);
+    member.assert_results(&[(covered, Err(RequestError::Dropped))]);
+    let forwarded = member.outputs.forwarded();
+    assert_eq!(forwarded.len(), 1);
+    assert_eq!(forwarded[0].command.operation, set("/beyond").operation);
+}
+
 // The remaining tests run the leader of term 2. One follower is current, and the other lags.
 
 const CURRENT: u64 = 2;

@@ -67,6 +67,25 @@ fn a_throttled_successor_waits_ten_election_timeouts_before_it_hands_over_too() 
     assert_ne!(cluster.leader(), second);
 }
 
+/// Clients cannot renew their TTLs at a throttled leader.
+#[test]
+fn ttls_do_not_run_down_while_a_throttled_successor_waits_to_hand_over() {
+    let mut cluster = start(3);
+    let first = throttle(&mut cluster, 1);
+    cluster.run_for(millis(1300));
+    recover(&mut cluster, first);
+    cluster.run_for(seconds(2));
+    let second = cluster.leader();
+    cluster
+        .write(second, set_with_ttl("/held", seconds(7)))
+        .unwrap();
+    throttle(&mut cluster, 1);
+    cluster.run_for(seconds(13));
+    let third = cluster.leader();
+    assert_ne!(third, second);
+    assert!(cluster.store(third).get(&path("/held"), false).is_ok());
+}
+
 #[test]
 fn new_data_waits_while_a_checkpoint_waits_for_disk_space() {
     let mut cluster = start(1);

@@ -3,14 +3,16 @@
 //!
 //! Keys are written as `key=value@create_revision/mod_revision/version`.
 
-use quorate_core::WatchId;
+use std::iter::from_fn;
+
 use quorate_core::raft::Payload;
 use quorate_core::store::v3::{Error, KeyRange, Relation, Reply, Request, Target, WatchUpdate};
-use quorate_core::store::{Content, Settings, Store, When};
+use quorate_core::store::{Content, Filter, Settings, Store, WatchOutput, When};
+use quorate_core::{V2Index, WatchId};
 
 use super::requests::{delete, format_kvs, keys, put, read_all_at, txn, txn_if};
 use super::test_store::{STREAM, TestStore};
-use crate::fixtures::{seconds, set_value, v2_put};
+use crate::fixtures::{path, seconds, set_value, v2_put};
 
 #[test]
 fn existing_v2_keys_get_revisions_when_v3_is_activated() {
@@ -157,4 +159,35 @@ fn a_large_revision_reaches_the_watchers_of_both_apis() {
             .map(|event| event.id.index().0)
             .eq(20_001..=40_000)
     );
+}
+
+/// An import makes all watches scan history again. Reads in flight still count against the limit.
+#[test]
+fn an_import_does_not_repeat_the_history_reads_in_flight() {
+    let new_reads = |db: &mut TestStore| {
+        from_fn(|| db.watches.poll(&db.store))
+            .filter(|output| matches!(output, WatchOutput::ReadHistory { .. }))
+            .count()
+    };
+    let mut db = TestStore::new();
+    db.configure(|settings| settings.slice_bytes = 1);
+    db.write(set_value("/a", "1"));
+    db.run(delete("/a", "")).unwrap();
+    db.restart();
+    let filter = Filter {
+        path: path("/"),
+        recursive: true,
+    };
+    db.watches
+        .open(&db.store, WatchId(1), filter, Some(V2Index(1)), 100);
+    db.watch(WatchId(2), KeyRange::all(), 0, u32::MAX);
+    assert_eq!(new_reads(&mut db), 1);
+
+    let import = Request::Import {
+        revision: 100,
+        kvs: Vec::new(),
+    };
+    db.call(import).unwrap();
+    assert_eq!(new_reads(&mut db), 0);
+    assert_eq!(db.watches.slices_needed(), 1);
 }

@@ -7,6 +7,7 @@ mod mixed;
 mod overload;
 mod purge;
 mod requests;
+mod rows;
 mod space;
 mod test_store;
 mod work;

@@ -546,6 +546,18 @@ fn an_index_agrees_with_its_slice_whatever_happens_to_its_file() {
     assert_eq!(files_below(&member.path("history")), [] as [PathBuf; 0]);
 }
 
+/// An idle member writes no checkpoint that would remove it.
+#[test]
+fn the_index_of_a_deleted_slice_is_removed_when_the_slice_is_marked_lost() {
+    let member = member_with_history(2);
+    let id = member.store.slices().next().expect("a slice").id;
+    let index = member.path("history").join(index::file_name(id));
+    assert!(index.exists());
+    Corruption::Delete.apply(&member.path("history").join(wal::slice::file_name(id)));
+    history::mark_lost(&member.history(), id, "deleted").expect("marked");
+    assert!(!index.exists());
+}
+
 #[test]
 fn a_collection_reads_no_slice_and_marks_no_young_value() {
     let member = member_with_history(3);

@@ -6,6 +6,8 @@ mod invariants;
 mod progress;
 mod purge;
 mod rewrite;
+#[cfg(test)]
+mod tests;
 mod values;
 
 use std::fmt;
