@@ -361,6 +361,26 @@ fn a_corrupt_value_is_restored_from_memory_or_costs_only_its_slices() {
 }
 
 #[test]
+fn a_slice_with_a_corrupt_value_unpacks_to_no_wrong_byte() {
+    let member = member_with_garbage();
+    let unpack_all = || {
+        Vec::from_iter(member.store.slices().map(|info| {
+            let slice = history::open(&member.history(), info.id).expect("readable");
+            let slice = slice.expect("stored");
+            let pieces = slice.unpack(Arc::clone(member.tables.values()));
+            Vec::from_iter(pieces.expect("parsed").flatten())
+        }))
+    };
+    let intact = unpack_all();
+    corrupt_value(&member, 30);
+    let corrupt = unpack_all();
+    assert!(corrupt != intact, "a slice needs the value");
+    for (corrupt, intact) in corrupt.iter().zip(&intact) {
+        assert!(intact.starts_with(corrupt));
+    }
+}
+
+#[test]
 fn the_collection_of_a_purge_reads_live_values_in_a_file_that_it_keeps() {
     let mut member = Member::new();
     member.put(0, 0);
@@ -604,7 +624,7 @@ fn the_repair_of_a_live_value_reads_no_older_slice() {
     assert_eq!((member.check(), member.lost_slices()), (Ok(()), 0));
 }
 
-/// The seed `v3-swarm:52563552631090` rewrote such files without end.
+/// A collection would rewrite such files without end.
 #[test]
 fn small_files_that_cannot_be_combined_start_no_collection() {
     let usual = Limits::default().value_file_bytes;

@@ -13,8 +13,10 @@ pub(crate) mod index;
 mod key_scan;
 mod reader;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -427,6 +429,8 @@ impl OpenSlice {
         Ok(records.as_ref().map(references_in).unwrap_or_default())
     }
 
+    /// The unpacked file in pieces. They end early, before the one with a value that cannot be
+    /// read: a receiver keeps what it has got, and may resume the transfer with another sender.
     pub(crate) fn unpack(
         &self,
         values: Arc<Values>,
@@ -435,6 +439,8 @@ impl OpenSlice {
         let bytes = read_all(&*self.file).map_err(|error| error.to_string())?;
         let records = slice::parse(id, bytes).map_err(|error| error.to_string())?;
         let records = Vec::from_iter(records.iter().skip(1).map(<[u8]>::to_vec));
+        let is_intact = Rc::new(Cell::new(true));
+        let has_read_all = Rc::clone(&is_intact);
         // The deletion of many large values is a single slice, so they are read one at a time.
         let events = records.into_iter().map(move |record| {
             let Some(packed) = Packed::parse(&record) else {
@@ -446,13 +452,12 @@ impl OpenSlice {
                 Ok(())
             });
             if let Err(error) = unpacked {
-                // An empty record makes the file shorter than announced, which the caller detects.
                 warn!(slice = %id, %error, "cannot read history slice");
-                row.clear();
+                has_read_all.set(false);
             }
             row
         });
-        Ok(slice::encode(id, events))
+        Ok(slice::encode(id, events).take_while(move |_| is_intact.get()))
     }
 }
 
