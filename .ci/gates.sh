@@ -194,7 +194,7 @@ sweep() {
     "$simulator" sweep --seeds "$seeds" --from "$first"
 }
 
-# The seeds are always the same. The gate `workspace_tests` runs the saved regressions.
+# The seeds are always the same. The gate `workspace_tests` runs the saved plans.
 gate_sweep() {
     need_fault_injectors
     sweep 100 1

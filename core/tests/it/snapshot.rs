@@ -301,7 +301,6 @@ fn after_a_failed_verification_local_slices_are_sent_again_until_an_installation
     assert_eq!(skipped, [0]);
 }
 
-/// The cause of the seed `v3-swarm:52563552632371`.
 #[test]
 fn a_receiver_keeps_its_copy_of_a_slice_that_the_sender_has_lost() {
     let files = (1..).zip([None, Some(4), None, None, Some(2)]);

@@ -3,5 +3,3 @@
 mod exhaust;
 mod regressions;
 mod store;
-#[path = "../runs/support.rs"]
-mod support;

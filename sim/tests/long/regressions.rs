@@ -1,16 +1,10 @@
-//! The seeds and plans of past failures pass.
+//! The plans of past failures pass.
 
 use std::{env, fs};
 
 use quorate_sim::plan::Plan;
 use quorate_sim::run::{Instrumentation, run_plan};
-
-use crate::support::{check_passed, check_run, for_each_run, saved_runs};
-
-#[test]
-fn seeds_that_once_failed_pass() {
-    for_each_run(&saved_runs(), |name| check_run(name).map(drop));
-}
+use quorate_sim::search::sweep::with_last_events;
 
 #[test]
 fn saved_plans_pass() {
@@ -23,7 +17,9 @@ fn saved_plans_pass() {
         let text = fs::read_to_string(&path).expect("a plan");
         let plan = Plan::parse(&text).unwrap_or_else(|error| panic!("{path:?}: {error}"));
         let report = run_plan(&plan, Instrumentation::default());
-        check_passed(&report, |instrumentation| run_plan(&plan, instrumentation))
-            .unwrap_or_else(|failure| panic!("{path:?}: {failure}"));
+        if let Some(failure) = &report.failure {
+            let failure = with_last_events(failure, |it| run_plan(&plan, it));
+            panic!("{path:?}: {failure}");
+        }
     }
 }

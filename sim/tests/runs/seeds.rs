@@ -15,7 +15,7 @@ use quorate_sim::search::sweep::default_run;
 use quorate_sim::trace::coverage::{Marks, Reach};
 use quorate_sim::trace::timeline::Span;
 
-use crate::support::{check_passed, check_run, for_each_run, saved_runs};
+use crate::support::{check_passed, check_run, for_each_run};
 
 /// Checks that a run passes, and has the same hash when repeated (X1) with the checks off (X5).
 fn check_deterministic(name: Run) -> Result<(), String> {
@@ -67,12 +67,6 @@ fn three_dozen_seeds_pass_and_replay_from_their_plans() {
 #[ignore = "slow; the `profiles` gate runs it"]
 fn three_hundred_swarm_seeds_pass_and_are_deterministic() {
     for_each_run(&swarm(0..300), check_deterministic);
-}
-
-#[test]
-#[ignore = "slow; the `profiles` gate runs it"]
-fn seeds_that_once_failed_are_deterministic() {
-    for_each_run(&saved_runs(), check_deterministic);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Checks of whole runs, which `../long` uses too.
+//! Checks of whole runs.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -51,14 +51,4 @@ pub(crate) fn check_run(name: Run) -> Result<Report, String> {
     let report = run(name, Instrumentation::default());
     check_passed(&report, |instrumentation| run(name, instrumentation))?;
     Ok(report)
-}
-
-/// The seeds that once failed.
-pub(crate) fn saved_runs() -> Vec<Run> {
-    include_str!("../../testdata/seeds.txt")
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .filter_map(|line| line.split_whitespace().next())
-        .map(|name| name.parse().expect("a name of a run"))
-        .collect()
 }

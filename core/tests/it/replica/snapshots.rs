@@ -344,7 +344,6 @@ fn overflow_retained_log(leader: &mut Member) {
     }
 }
 
-/// The race of the seed `v3-ttl-storm:26429054620209`.
 #[test]
 fn the_log_after_a_snapshot_is_retained_in_any_order_of_its_acknowledgement_and_its_report() {
     let acknowledge = |it: &mut Member| it.deliver(LAGGING, 2, matched(CHECKPOINT.index.0));

@@ -517,7 +517,6 @@ fn make_second_segment_unreadable(files: &mut MemoryFiles) {
     files.set_unreadable(SECOND_SEGMENT, 0..TINY_LIMITS.segment_bytes);
 }
 
-/// The faults of the seeds `drift:52563552632904` and `v3-powercut:26429054616919`.
 #[test]
 fn a_lost_closing_record_does_not_hide_the_loss_of_the_next_segment() {
     let faults: [fn(&mut MemoryFiles); 3] = [
