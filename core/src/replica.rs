@@ -16,6 +16,8 @@ mod first_index;
 mod forward;
 mod impairment;
 mod input;
+#[cfg(feature = "arbitrary")]
+mod input_kind;
 mod join;
 mod keepalive;
 mod leader;
@@ -52,6 +54,8 @@ use forward::{Forwards, WriteOutcome};
 use impairment::Fitness;
 pub use impairment::Impairment;
 pub use input::Input;
+#[cfg(feature = "arbitrary")]
+pub use input_kind::InputKind;
 pub use join::JoinRefusal;
 use member_requests::MemberRequests;
 pub use memory::{MemoryLimit, MemoryPlan};

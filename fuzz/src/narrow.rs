@@ -4,9 +4,13 @@
 use std::time::Duration;
 
 use quorate_core::V2Index;
+use quorate_core::store::v3::{self, KeyRange, Op, Request};
 use quorate_core::store::{
-    Append, ClientRequest, Command, Compare, Delete, Operation, Put, Scope, Settings, When,
+    Append, ClientRequest, Command, Compare, Delete, Operation, Put, Scope, Settings, Value, When,
 };
+
+/// The IDs of v3 leases lie between this number and its negative.
+const LEASES: i64 = 3;
 
 /// Whether `raw` is among the one in 16 values that are left huge, to exercise the limit checks.
 pub(crate) const fn stays_huge(raw: u64) -> bool {
@@ -87,4 +91,57 @@ fn narrow_settings(settings: &mut Settings) {
     ] {
         *number = any_magnitude(*number);
     }
+}
+
+/// A revision that a short run can reach, unless `raw` stays huge, which makes it negative.
+pub(crate) const fn small_revision(raw: i64) -> i64 {
+    small_number(raw.cast_unsigned()).cast_signed()
+}
+
+/// Makes a v3 request refer to few keys, leases and revisions.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the other requests work with any value"
+)]
+pub(crate) fn narrow_request(request: &mut Request) {
+    match request {
+        Request::Kv(op) => narrow_op(op),
+        Request::Compact(revision) | Request::HashKv(revision) | Request::Purge(revision) => {
+            *revision = small_revision(*revision);
+        }
+        Request::Grant { id, ttl } => (*id, *ttl) = (*id % LEASES, *ttl % 8),
+        Request::Revoke(id) | Request::KeepAlive(id) | Request::TimeToLive { id, .. } => {
+            *id %= LEASES;
+        }
+        Request::Renew(ids) => ids.iter_mut().for_each(|id| *id %= LEASES),
+        _ => {}
+    }
+}
+
+fn narrow_op(op: &mut Op) {
+    match op {
+        Op::Range(range) => {
+            narrow_keys(&mut range.keys);
+            (range.revision, range.limit) = (small_revision(range.revision), range.limit % 4);
+        }
+        Op::Put(v3::Put { key, lease, .. }) => (*key, *lease) = (short_key(key), *lease % LEASES),
+        Op::Delete(delete) => narrow_keys(&mut delete.keys),
+        Op::Txn(txn) => {
+            for compare in &mut txn.compare {
+                narrow_keys(&mut compare.keys);
+            }
+            let branches = txn.success.iter_mut().chain(&mut txn.failure);
+            branches.for_each(narrow_op);
+        }
+    }
+}
+
+pub(crate) fn narrow_keys(keys: &mut KeyRange) {
+    (keys.key, keys.end) = (short_key(&keys.key), short_key(&keys.end));
+}
+
+/// A key from the alphabet of v2's fuzzed paths, so that both APIs meet. `\0` ends a range.
+fn short_key(raw: &[u8]) -> Value {
+    let letters = raw.iter().take(4).map(|it| b"/ab\0"[usize::from(it % 4)]);
+    Value::new(&Vec::from_iter(letters))
 }

@@ -20,8 +20,8 @@ use crate::wal::LogPurge;
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 #[non_exhaustive]
-// `arbitrary` picks variants by position. It skips the newer ones, so that the saved fuzz corpora
-// keep their meaning, and those that return data from an output.
+// `arbitrary` picks variants by position. It skips the newer ones, so that saved fuzz corpora keep
+// their meaning, and those that return data from an output. `InputKind` has them all.
 #[expect(
     clippy::large_enum_variant,
     reason = "`SetPolicy` is released without a box"
@@ -79,7 +79,7 @@ pub enum Input {
         /// The watch's ID. An unknown one is ignored.
         watch: WatchId,
     },
-    /// Closes a watch. No further output mentions it.
+    /// Closes a watch. No further output mentions it, except v3 updates that are already queued.
     Unwatch {
         /// The watch's ID. An unknown one is ignored.
         watch: WatchId,
@@ -183,7 +183,7 @@ pub enum Input {
         /// The stream's ID.
         stream: u64,
     },
-    /// Closes all watches of a v3 stream.
+    /// Closes all watches of a v3 stream. Updates that are already queued are still delivered.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     CloseStream {
         /// The stream's ID.

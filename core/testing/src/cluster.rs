@@ -28,6 +28,9 @@ pub trait Member {
 
     /// Carries out the next output, which may add to `network`. Returns whether there was one.
     fn poll(&mut self, now: Instant, network: &mut VecDeque<Packet>) -> bool;
+
+    /// Completes the disk jobs in flight, unless `poll` does so at once.
+    fn complete_jobs(&mut self, _now: Instant) {}
 }
 
 /// Members, and the messages between them.
@@ -58,16 +61,28 @@ impl<M: Member> Cluster<M> {
             if member.replica().deadline().is_some_and(|at| at <= self.now) {
                 member.handle_input(self.now, Input::Deadline);
             }
+            member.complete_jobs(self.now);
             while member.poll(self.now, &mut self.network) {}
         }
         let has_messages = !self.network.is_empty();
-        for Packet { from, to, message } in self.network.drain(..) {
-            let mut members = self.members.iter_mut();
-            if let Some(receiver) = members.find(|it| it.replica().raft().id() == to) {
-                receiver.handle_input(self.now, Input::Receive { from, message });
-            }
+        while let Some(packet) = self.network.pop_front() {
+            self.deliver(packet);
         }
         has_messages
+    }
+
+    /// Passes a message to its receiver, if that runs.
+    pub fn deliver(&mut self, Packet { from, to, message }: Packet) {
+        if let Some(position) = self.position(to) {
+            self.members[position].handle_input(self.now, Input::Receive { from, message });
+        }
+    }
+
+    /// The position of a member in `members`.
+    #[must_use]
+    pub fn position(&self, id: NodeId) -> Option<usize> {
+        let mut members = self.members.iter();
+        members.position(|it| it.replica().raft().id() == id)
     }
 }
 

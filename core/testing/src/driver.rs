@@ -80,25 +80,35 @@ impl Driver {
     /// Makes the write in flight durable, and reports that to the replica.
     #[track_caller]
     pub fn complete_write(&mut self, now: Instant) {
-        let write = self.write_in_flight.take().expect("a write is in flight");
-        assert!(
-            write.install.is_none_or(|last| last == self.disk.log.start),
-            "the write follows the installed snapshot"
-        );
-        self.disk.log.apply(&write);
-        let through = write.seq;
-        self.replica.handle_input(now, Input::Persisted { through });
+        let report = self.finish_write().expect("a write is in flight");
+        self.replica.handle_input(now, report);
     }
 
     /// Makes the checkpoint in flight durable, and reports that to the replica.
     #[track_caller]
     pub fn complete_checkpoint(&mut self, now: Instant) {
-        let changes = self.checkpoint_in_flight.take();
-        let changes = changes.expect("a checkpoint is in flight");
+        let report = self.finish_checkpoint().expect("a checkpoint is in flight");
+        self.replica.handle_input(now, report);
+    }
+
+    /// Makes the write in flight durable, if there is one. The caller passes the report on.
+    #[track_caller]
+    pub fn finish_write(&mut self) -> Option<Input> {
+        let write = self.write_in_flight.take()?;
+        assert!(
+            write.install.is_none_or(|last| last == self.disk.log.start),
+            "the write follows the installed snapshot"
+        );
+        self.disk.log.apply(&write);
+        Some(Input::Persisted { through: write.seq })
+    }
+
+    /// Like [`Self::finish_write`], for the checkpoint in flight.
+    pub fn finish_checkpoint(&mut self) -> Option<Input> {
+        let changes = self.checkpoint_in_flight.take()?;
         self.disk.checkpoint.write(&changes);
         self.disk.checkpoint.remove_old_slices(&changes);
         let applied = changes.applied;
-        self.replica
-            .handle_input(now, Input::Checkpointed { applied });
+        Some(Input::Checkpointed { applied })
     }
 }

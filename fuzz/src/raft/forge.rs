@@ -2,6 +2,7 @@
 
 use quorate_core::raft::{AppendOutcome, Entry, Message, MessageBody, Payload, Raft};
 use quorate_core::{Index, LogId, NodeId, Term};
+use quorate_core_testing::Member as _;
 
 use super::member::Member;
 use crate::narrow::{below, narrow_command, stays_huge};

@@ -1,148 +1,124 @@
 //! Runs one replica under a minimal driver, and checks that its outputs follow the contract.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 
-use quorate_core::membership::{
-    ClusterFormat, ClusterOptions, ClusterSecret, MembershipChange, MembershipMessage,
-};
+use quorate_core::membership::MembershipMessage;
 use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
-use quorate_core::replica::{Input, Output};
-use quorate_core::store::{Consistency, HistoryLost, SliceId};
-use quorate_core::{
-    BootstrapRecord, Config, Duration, HardState, Index, Instant, NodeId, RecoveredState, Replica,
-    RequestId, V2Index, WatchId, WriteSeq,
+use quorate_core::replica::{Input, InputKind, Output, Reply, ReplyBody};
+use quorate_core::store::{HistoryLost, SliceEvents, SliceId, v3};
+use quorate_core::wal::LogPurge;
+use quorate_core::{BootstrapRecord, HardState, Index, Instant, NodeId, Replica, RequestId};
+use quorate_core_testing::{
+    Checkpoint, Disk, Driver, Member as ClusterMember, Packet, handshakes, replica_builder,
 };
-use quorate_core_testing::{Checkpoint, Disk, Driver};
 
-use super::{Packet, Peers};
-use crate::narrow::{narrow_command, small_number};
+use super::Peers;
+use super::settings::config;
+use super::watchers::Watchers;
 
 /// A fuzzed member.
 ///
-/// It passes only inputs that a real driver could produce. Besides what [`Driver`] asserts:
-/// - Messages describe only durable state.
-/// - A watch gets its events in order and within its credit.
+/// Besides what [`Driver`] and [`Watchers`] assert:
+/// - Messages go only to known members, and describe only durable state.
 /// - The log is trimmed only below a durable checkpoint.
 /// - The commit index never decreases.
 /// - A checkpoint loads back to the state that it was taken of.
 pub(super) struct Member {
+    pub(super) driver: Driver,
+    pub(super) watchers: Watchers,
+    /// The last view that a read has left, for the cache.
+    pub(super) view: Option<v3::View>,
+    /// The index of an [`Output::PurgeTables`] that is in progress.
+    pub(super) tables_purge: Option<Index>,
+    /// The kinds of input that it has got, also before restarts.
+    pub(super) kinds: BTreeSet<InputKind>,
     bootstrap: BootstrapRecord,
-    driver: Driver,
+    peers: Peers,
     seed: u64,
-    starts: u64,
     requested_slices: Vec<SliceId>,
     snapshot_receivers: Vec<NodeId>,
     received_snapshot: Option<Checkpoint>,
-    watches: BTreeMap<WatchId, Watcher>,
-    last_id: u64,
+    log_purge: Option<RequestedPurge>,
+    last_request: u64,
     committed: Index,
 }
 
-#[derive(Debug, Default)]
-struct Watcher {
-    /// How many more events the replica may send to this watch.
-    credit: u64,
-    /// The watch has received every matching event up to this index.
-    seen: V2Index,
-}
-
-/// One start in four does not learn its peers' formats, which postpones their activation.
-fn start(recovered: RecoveredState, now: Instant) -> Replica {
-    let bootstrap = recovered.birth.clone();
-    let learns_peer_formats = recovered.seed % 4 != 1;
-    let options = ClusterOptions::new(ClusterSecret([0; 32]));
-    let mut replica = Replica::with_cluster(config(), recovered, options, now);
-    if !learns_peer_formats {
-        return replica;
-    }
-    for (peer, member) in bootstrap.nodes() {
-        let (disk, format_max) = (member.disk, ClusterFormat::LATEST);
-        replica.handle_input(
-            now,
-            Input::PeerConnected {
-                peer,
-                disk,
-                format_max,
-            },
-        );
-    }
-    replica
+/// An [`Output::PurgeLog`] that is in progress.
+struct RequestedPurge {
+    index: Index,
+    below: Index,
 }
 
 impl Member {
-    pub(super) fn new(bootstrap: &BootstrapRecord, node: NodeId, seed: u64, now: Instant) -> Self {
-        Self::on_disk(Disk::default(), bootstrap, node, seed, now)
+    pub(super) fn new(
+        bootstrap: &BootstrapRecord,
+        node: NodeId,
+        peers: Peers,
+        seed: u64,
+        now: Instant,
+    ) -> Self {
+        Self::on_disk(Disk::default(), bootstrap, node, peers, seed, now)
     }
 
     fn on_disk(
         disk: Disk,
         bootstrap: &BootstrapRecord,
         node: NodeId,
+        peers: Peers,
         seed: u64,
         now: Instant,
     ) -> Self {
+        let builder = replica_builder(disk.recover(bootstrap, node, seed));
+        let mut replica = builder.config(config()).start(now);
+        // One start in four does not learn its peers' formats, which postpones their activation.
+        if seed % 4 != 1 {
+            handshakes(bootstrap, node).for_each(|it| replica.handle_input(now, it));
+        }
         Self {
+            driver: Driver::new(replica, disk),
+            watchers: Watchers::default(),
+            view: None,
+            tables_purge: None,
+            kinds: BTreeSet::new(),
             bootstrap: bootstrap.clone(),
-            driver: Driver::new(start(disk.recover(bootstrap, node, seed), now), disk),
+            peers,
             seed,
-            starts: 0,
             requested_slices: Vec::new(),
             snapshot_receivers: Vec::new(),
             received_snapshot: None,
-            watches: BTreeMap::new(),
-            last_id: 0,
+            log_purge: None,
+            last_request: 0,
             committed: Index::ZERO,
         }
     }
 
-    pub(super) fn handle_fuzzed_input(&mut self, now: Instant, input: Input) {
-        if let Some(input) = self.make_possible(input) {
-            self.driver.replica.handle_input(now, input);
+    /// Restarts from the disk, on which the last `corrupt_entries` are unreadable.
+    pub(super) fn restart(&mut self, now: Instant, corrupt_entries: u8) {
+        let mut disk = mem::take(&mut self.driver.disk);
+        if self.driver.is_installing() && corrupt_entries % 2 == 1 {
+            // A crash after the snapshot has replaced the checkpoint, but before the log was reset.
+            let snapshot = self.received_snapshot.take();
+            disk.checkpoint = snapshot.expect("a snapshot is being installed");
         }
-    }
-
-    /// Makes an arbitrary change refer to an initial member or to one of two other IDs.
-    pub(super) fn narrow_change(&self, mut change: MembershipChange) -> MembershipChange {
-        use MembershipChange::{Add, Claim, Promote, Remove, UpdateUrls};
-        if let Add { id, .. }
-        | Claim { id, .. }
-        | Promote { id }
-        | Remove { id }
-        | UpdateUrls { id, .. } = &mut change
-        {
-            *id = self.narrow_node_id(NodeId(id.0 % 8));
+        let (log, applied) = (&mut disk.log, disk.checkpoint.last);
+        let last_intact = log.last().index.0.saturating_sub(corrupt_entries.into());
+        log.corrupt_after(Index(last_intact));
+        // Recovery restarts the log after the checkpoint if it lacks the checkpoint's last entry.
+        if log.entries_after(applied).is_none() {
+            log.reset(applied);
+            log.repair_target = log.repair_target.filter(|&target| target > applied.index);
         }
-        change
-    }
-
-    pub(super) fn change_membership(&mut self, now: Instant, change: MembershipChange) {
-        let request = self.new_request();
-        self.handle_input(now, Input::ChangeMembership { request, change });
-    }
-
-    pub(super) fn receive(&mut self, now: Instant, from: NodeId, message: Message) {
-        let message = message.into();
-        self.handle_input(now, Input::Receive { from, message });
-    }
-
-    /// Polls once, and adds a sent message to `network`. Returns whether there was an output.
-    pub(super) fn poll(&mut self, now: Instant, peers: Peers, network: &mut Vec<Packet>) -> bool {
-        let Some(output) = self.driver.poll_output(now) else {
-            return false;
+        let seed = self.seed.wrapping_add(1);
+        *self = Self {
+            kinds: mem::take(&mut self.kinds),
+            ..Self::on_disk(disk, &self.bootstrap, self.id(), self.peers, seed, now)
         };
-        network.extend(self.handle_output(output, peers));
-        let committed = self.driver.replica.raft().committed();
-        assert!(
-            committed >= self.committed,
-            "the commit index must not fall to {committed}"
-        );
-        self.committed = committed;
-        true
     }
 
-    pub(super) fn persist(&mut self, now: Instant) {
+    /// Makes the write in flight durable, and returns the report of that.
+    pub(super) fn finish_write(&mut self) -> Option<Input> {
         if self.driver.is_installing() {
             assert!(
                 self.driver.checkpoint_in_flight.is_none(),
@@ -153,25 +129,58 @@ impl Member {
                 .disk
                 .install(snapshot.expect("a snapshot was received"));
         }
-        if self.driver.write_in_flight.is_some() {
-            self.driver.complete_write(now);
-        }
+        self.driver.finish_write()
     }
 
-    pub(super) fn end_checkpoint(&mut self, now: Instant, succeeds: bool) {
-        let Some(hash) = self.driver.checkpoint_in_flight.as_ref().map(|it| it.hash) else {
-            return;
+    /// Makes the checkpoint in flight durable, and returns the report of that.
+    pub(super) fn finish_checkpoint(&mut self) -> Option<Input> {
+        let hash = self.driver.checkpoint_in_flight.as_ref()?.hash;
+        let report = self.driver.finish_checkpoint();
+        self.driver.disk.checkpoint.verify(hash);
+        report
+    }
+
+    pub(super) fn purge_log(&mut self, is_disk_full: bool) -> Option<Input> {
+        // The purge follows the writes that were requested before it.
+        let is_ready = self.driver.write_in_flight.is_none();
+        let RequestedPurge { index, below } = self.log_purge.take_if(|_| is_ready)?;
+        let result = if is_disk_full {
+            LogPurge::Full
+        } else if below <= index {
+            LogPurge::Awaits(index)
+        } else {
+            self.trim_log(below);
+            LogPurge::Done
         };
-        if succeeds {
-            self.driver.complete_checkpoint(now);
-            self.driver.disk.checkpoint.verify(hash);
-        } else if let Some(changes) = self.driver.checkpoint_in_flight.take() {
-            self.handle_input(now, Input::CheckpointFailed { changes });
-        }
+        Some(Input::LogPurged { index, result })
     }
 
-    pub(super) fn handle_input(&mut self, now: Instant, input: Input) {
-        self.driver.replica.handle_input(now, input);
+    /// Reads the next slice that the replica has requested.
+    pub(super) fn read_slice(
+        &mut self,
+        succeeds: bool,
+    ) -> Option<(SliceId, Result<SliceEvents, HistoryLost>)> {
+        let slice = self.requested_slices.pop()?;
+        let events = self.driver.disk.checkpoint.slices.get(&slice).cloned();
+        Some((slice, events.filter(|_| succeeds).ok_or(HistoryLost)))
+    }
+
+    pub(super) fn read_slice_for_keys(&mut self, succeeds: bool) -> Option<Input> {
+        let (slice, events) = self.read_slice(succeeds)?;
+        let keys = self.driver.replica.watches().watched_keys(slice)?;
+        Some(Input::HistoryReadFor {
+            slice,
+            keys,
+            events,
+        })
+    }
+
+    /// This disk has no indexes of keys, so the search counts each slice as a match.
+    pub(super) fn search_history(&mut self, succeeds: bool) -> Option<Input> {
+        let (slice, events) = self.read_slice(succeeds)?;
+        let request = self.driver.replica.history_request(slice);
+        let response = request.serve(|_, _| events, &mut |_, _| false);
+        Some(Input::HistorySearched(response))
     }
 
     pub(super) fn take_snapshot_to_send(&mut self) -> Option<(NodeId, Checkpoint)> {
@@ -192,144 +201,48 @@ impl Member {
         true
     }
 
-    pub(super) fn read_history(&mut self, now: Instant, succeeds: bool) {
-        if let Some(slice) = self.requested_slices.pop() {
-            let events = self.driver.disk.checkpoint.slices.get(&slice).cloned();
-            let events = events.filter(|_| succeeds).ok_or(HistoryLost);
-            self.handle_input(now, Input::HistoryRead { slice, events });
-        }
-    }
-
-    /// Restarts from the disk, on which the last `corrupt_entries` are unreadable.
-    pub(super) fn restart(&mut self, now: Instant, corrupt_entries: u8) {
-        let mut disk = mem::take(&mut self.driver.disk);
-        if self.driver.is_installing() && corrupt_entries % 2 == 1 {
-            // A crash after the snapshot has replaced the checkpoint, but before the log was reset.
-            let snapshot = self.received_snapshot.take();
-            disk.checkpoint = snapshot.expect("a snapshot is being installed");
-        }
-        let (log, applied) = (&mut disk.log, disk.checkpoint.last);
-        let last_intact = log.last().index.0.saturating_sub(corrupt_entries.into());
-        log.corrupt_after(Index(last_intact));
-        // Recovery restarts the log after the checkpoint if it lacks the checkpoint's last entry.
-        if log.entries_after(applied).is_none() {
-            log.reset(applied);
-            log.repair_target = log.repair_target.filter(|&target| target > applied.index);
-        }
-        let starts = self.starts + 1;
-        let seed = self.seed.wrapping_add(starts);
-        *self = Self {
-            starts,
-            last_id: self.last_id,
-            ..Self::on_disk(disk, &self.bootstrap, self.id(), seed, now)
-        };
-    }
-
-    pub(super) fn id(&self) -> NodeId {
-        self.driver.replica.raft().id()
-    }
-
-    pub(super) fn bootstrap(&self) -> &BootstrapRecord {
+    pub(super) const fn bootstrap(&self) -> &BootstrapRecord {
         &self.bootstrap
     }
 
-    pub(super) fn replica(&self) -> &Replica {
-        &self.driver.replica
+    pub(super) fn new_request(&mut self) -> RequestId {
+        self.last_request += 1;
+        let request = RequestId(self.last_request);
+        self.driver.expect_reply(request);
+        request
     }
 
-    /// Adapts `input` to one that a driver could produce now, with fresh or existing IDs as needed.
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "the other inputs have actions of their own"
-    )]
-    fn make_possible(&mut self, input: Input) -> Option<Input> {
-        Some(match input {
-            Input::Propose { mut command, .. } => {
-                narrow_command(&mut command);
-                let request = self.new_request();
-                Input::Propose { request, command }
-            }
-            Input::Read { mut query, .. } => {
-                if let Consistency::Local { at_least } = &mut query.consistency {
-                    at_least.0 = small_number(at_least.0);
-                }
-                let request = self.new_request();
-                Input::Read { request, query }
-            }
-            Input::Cancel { request } => Input::Cancel {
-                request: RequestId(self.narrow_id(request.0)),
-            },
-            Input::Watch {
-                filter,
-                since,
-                credit,
-                ..
-            } => {
-                self.last_id += 1;
-                let watch = WatchId(self.last_id);
-                let credit = credit % 4;
-                let watcher = Watcher {
-                    credit: credit.into(),
-                    seen: V2Index::ZERO,
-                };
-                self.watches.insert(watch, watcher);
-                Input::Watch {
-                    watch,
-                    filter,
-                    since: since.map(|index| V2Index(small_number(index.0))),
-                    credit,
-                }
-            }
-            Input::Credit { watch, events } => {
-                let watch = WatchId(self.narrow_id(watch.0));
-                if let Some(watcher) = self.watches.get_mut(&watch) {
-                    watcher.credit += u64::from(events);
-                }
-                Input::Credit { watch, events }
-            }
-            Input::Progress { watch } => Input::Progress {
-                watch: WatchId(self.narrow_id(watch.0)),
-            },
-            Input::Unwatch { watch } => {
-                let watch = WatchId(self.narrow_id(watch.0));
-                self.watches.remove(&watch);
-                Input::Unwatch { watch }
-            }
-            // Repeat an old acknowledgement.
-            Input::Persisted { through } => Input::Persisted {
-                through: WriteSeq(through.0 % (self.driver.disk.log.seq.0 + 1)),
-            },
-            Input::Unreachable { peer } => Input::Unreachable {
-                peer: self.narrow_node_id(peer),
-            },
-            Input::TransferLeadership { to, .. } => Input::TransferLeadership {
-                request: self.new_request(),
-                to: self.narrow_node_id(to),
-            },
-            Input::Deadline | Input::DiskFull(_) | Input::Shutdown => input,
-            _ => return None,
-        })
+    /// An ID that was given out, or one just outside that range.
+    pub(super) fn used_request(&self, raw: u8) -> RequestId {
+        RequestId(u64::from(raw) % (self.last_request + 2))
     }
 
-    fn handle_output(&mut self, output: Output, peers: Peers) -> Option<Packet> {
+    /// A member's ID, or in one of four cases an unknown one.
+    pub(super) fn narrow_node_id(&self, raw: NodeId) -> NodeId {
+        let node_index = usize::try_from(raw.0 % 4).expect("the remainder is small");
+        let member = self.bootstrap.nodes().nth(node_index);
+        member.map_or(raw, |(node, _)| node)
+    }
+
+    fn id(&self) -> NodeId {
+        self.driver.replica.raft().id()
+    }
+
+    fn handle_output(&mut self, output: Output) -> Option<Packet> {
         match output {
-            Output::Send {
-                to,
-                message: PeerMessage::Raft(message),
-            } => {
-                assert_ne!(to, self.id(), "a member sends no message to itself");
-                self.check_sent(to, &message);
+            Output::Send { to, message } => {
+                self.check_receiver(to);
+                if let PeerMessage::Raft(message) = &message {
+                    self.check_sent(to, message);
+                }
                 let from = self.id();
                 return Some(Packet { from, to, message });
             }
-            Output::TrimLog { below } => {
-                let first_needed = self.driver.disk.checkpoint.last.index.next();
-                assert!(
-                    below <= first_needed,
-                    "the log from {first_needed} is in no checkpoint"
-                );
-                self.driver.disk.log.trim(below);
+            Output::TrimLog { below } => self.trim_log(below),
+            Output::PurgeLog { index, below } => {
+                self.log_purge = Some(RequestedPurge { index, below });
             }
+            Output::PurgeTables { index } => self.tables_purge = Some(index),
             Output::ReadHistory { slice } => self.requested_slices.push(slice),
             Output::SendSnapshot { to } => {
                 let start = self.driver.replica.raft().log_start();
@@ -347,51 +260,62 @@ impl Member {
                     "only the received snapshot can be dropped"
                 );
             }
-            Output::Watching { watch, .. } => {
-                assert!(self.watches.contains_key(&watch), "{watch} must be open");
-            }
+            Output::Watching { watch, .. } => self.watchers.on_start(watch),
             Output::Notify { watches, event } => {
                 assert!(!watches.is_empty(), "an event has at least one watch");
                 for watch in watches {
-                    let watcher = self.watches.get_mut(&watch);
-                    let watcher = watcher.unwrap_or_else(|| panic!("{watch} must be open"));
-                    assert!(watcher.credit > 0, "{watch} needs credit for an event");
-                    assert!(
-                        watcher.seen < event.id.index(),
-                        "{watch} must get its events in order"
-                    );
-                    watcher.credit -= 1;
-                    watcher.seen = event.id.index();
+                    self.watchers.on_event(watch, event.id.index());
                 }
             }
-            Output::Progress { watch, next } => {
-                let watcher = self.watches.get_mut(&watch).expect("the watch is open");
-                assert!(
-                    watcher.seen < next,
-                    "the progress of {watch} must not fall to {next}"
-                );
-                watcher.seen = watcher.seen.max(V2Index(next.0 - 1));
-            }
-            Output::WatchEnd { watch, .. } => {
-                assert!(
-                    self.watches.remove(&watch).is_some(),
-                    "{watch} must end only once"
-                );
-            }
+            Output::Progress { watch, next } => self.watchers.on_progress(watch, next),
+            Output::WatchEnd { watch, .. } => self.watchers.on_end(watch),
+            Output::WatchUpdate(notification) => self.watchers.on_update(notification),
             Output::Fault { peer, fault } => {
                 assert!(
-                    peers == Peers::Faulty,
+                    self.peers == Peers::Faulty,
                     "correct peer n{peer} must not be reported: {fault}"
                 );
+            }
+            Output::Reply {
+                result:
+                    Ok(Reply {
+                        body: ReplyBody::V3(outcome),
+                        ..
+                    }),
+                ..
+            } => {
+                let slices = &self.driver.disk.checkpoint.slices;
+                let (_, view) = outcome.evaluate(|id| slices.get(&id).cloned().ok_or(HistoryLost));
+                self.view = view.or(self.view.take());
             }
             Output::Persist(_)
             | Output::Checkpoint(_)
             | Output::Reply { .. }
+            | Output::Impairment(_)
             | Output::Free(_)
             | Output::FreeViews(_) => {}
-            unexpected @ (Output::WatchUpdate(_) | _) => panic!("unexpected output {unexpected:?}"),
+            unexpected => panic!("unexpected output {unexpected:?}"),
         }
         None
+    }
+
+    fn trim_log(&mut self, below: Index) {
+        let first_needed = self.driver.disk.checkpoint.last.index.next();
+        assert!(
+            below <= first_needed,
+            "the log from {first_needed} is in no checkpoint"
+        );
+        self.driver.disk.log.trim(below);
+    }
+
+    fn check_receiver(&self, to: NodeId) {
+        assert_ne!(to, self.id(), "a member sends no message to itself");
+        let is_initial = self.bootstrap.nodes().any(|(id, _)| id == to);
+        let is_claimed = || self.driver.replica.peer_directory().peers.contains_key(&to);
+        assert!(
+            self.peers == Peers::Faulty || is_initial || is_claimed(),
+            "messages go only to members, but {to} is none"
+        );
     }
 
     /// Checks that a message depends only on durable state (Raft §5.1, figure 2).
@@ -403,11 +327,14 @@ impl Member {
         );
         let HardState { term, vote } = self.driver.disk.log.hard_state;
         match &message.body {
+            // These carry a future term, or a placeholder.
             MessageBody::PreVote { .. }
             | MessageBody::PreVoteReply { granted: true }
-            | MessageBody::Membership(MembershipMessage::Query | MembershipMessage::Removed) => {
-                return;
-            }
+            | MessageBody::Membership(
+                MembershipMessage::Query
+                | MembershipMessage::Removed
+                | MembershipMessage::Reminder(_),
+            ) => return,
             MessageBody::VoteReply { granted: true } => {
                 assert_eq!(vote, Some(to), "a granted vote must be durable");
             }
@@ -442,42 +369,41 @@ impl Member {
         }
         assert_eq!(message.term, term, "the message's term must be durable");
     }
-
-    /// A request or watch ID that was given out, or one just outside that range.
-    const fn narrow_id(&self, raw: u64) -> u64 {
-        raw % (self.last_id + 2)
-    }
-
-    fn new_request(&mut self) -> RequestId {
-        self.last_id += 1;
-        let request = RequestId(self.last_id);
-        self.driver.expect_reply(request);
-        request
-    }
-
-    /// A member's ID, or in one of four cases an unknown one.
-    pub(super) fn narrow_node_id(&self, raw: NodeId) -> NodeId {
-        let node_index = usize::try_from(raw.0 % 4).expect("the remainder is small");
-        let member = self.bootstrap.nodes().nth(node_index);
-        member.map_or(raw, |(node, _)| node)
-    }
 }
 
-/// A configuration with limits so low that a short run reaches all of them.
-fn config() -> Config {
-    Config {
-        batch_bytes_max: 512,
-        batch_entries_max: 3,
-        uncommitted_bytes_max: 2048,
-        proposals_max: 4,
-        reads_max: 4,
-        watches_max: 4,
-        watch_scan_max: 2,
-        history_hot_bytes: 256,
-        expiry_batch_max: 2,
-        checkpoint_bytes: 1024,
-        checkpoint_interval: Duration::from_secs(3),
-        log_bytes_max: 2048,
-        ..Config::default()
+impl ClusterMember for Member {
+    fn replica(&self) -> &Replica {
+        &self.driver.replica
+    }
+
+    fn handle_input(&mut self, now: Instant, input: Input) {
+        self.kinds.insert(InputKind::of(&input));
+        self.driver.replica.handle_input(now, input);
+    }
+
+    fn poll(&mut self, now: Instant, network: &mut VecDeque<Packet>) -> bool {
+        let Some(output) = self.driver.poll_output(now) else {
+            self.watchers.on_idle();
+            return false;
+        };
+        network.extend(self.handle_output(output));
+        let committed = self.driver.replica.raft().committed();
+        assert!(
+            committed >= self.committed,
+            "the commit index must not fall to {committed}"
+        );
+        self.committed = committed;
+        true
+    }
+
+    fn complete_jobs(&mut self, now: Instant) {
+        let reports = [
+            self.finish_write(),
+            self.search_history(true),
+            self.purge_log(false),
+        ];
+        for report in reports.into_iter().flatten() {
+            self.handle_input(now, report);
+        }
     }
 }

@@ -5,11 +5,12 @@
     reason = "the output of a failed test names the failing input"
 )]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_core::replica::InputKind;
 use quorate_core::rng::Rng;
 
 use crate::TARGETS;
@@ -28,6 +29,15 @@ fn every_saved_input_passes() {
             target(&bytes);
         }
     }
+}
+
+/// The target skips an input that is impossible at its moment, which could hide a whole kind.
+#[test]
+fn the_raft_corpus_passes_every_kind_of_input() {
+    let files = read_corpus("raft").into_values();
+    let passed = BTreeSet::from_iter(files.flat_map(|bytes| crate::raft::run(&bytes)));
+    let missing = Vec::from_iter(InputKind::ALL.iter().filter(|it| !passed.contains(it)));
+    assert!(missing.is_empty(), "fuzz until it reaches {missing:?}");
 }
 
 #[test]
