@@ -95,6 +95,10 @@ marks! {
     DirectoryLost "directory-lost" "a member whose directory was emptied withdraws",
     OperatedAfterFault "operated-after-fault" "routine operations follow a disk fault",
     DirectoryReturned "directory-returned" "a member whose files are back rejoins",
+    LeaderGivenUp "leader-given-up" "a follower gives its leader up after a hint",
+    FailedOverTwice "failed-over-twice" "two leaders in a row are replaced early",
+    WaitingWriteCanceled "waiting-write-canceled" "a client leaves the write window's queue",
+    DoubtfulLogRepaired "doubtful-log-repaired" "a member without its segment list votes again",
 }
 
 #[derive(Clone, Debug, Default)]

@@ -83,6 +83,7 @@ use consistency::state::{RetainedHistory, States};
 use consistency::watch::Streams;
 use expiry::ttl::{ExpiryEntry, LeaderProgress, Outages, ResponseTimes, check_expiry_under_churn};
 use limits::maintenance::Maintenance;
+use limits::memory::Sizes;
 use limits::queues::may_refuse;
 use limits::space::WalUsage;
 use limits::traffic::{AppendWindows, SnapshotRequests};
@@ -176,6 +177,7 @@ struct NodeRecord {
     stats_offset: Option<OperationCounts>,
     stats: OperationCounts,
     queues: Queues,
+    sizes: Option<Sizes>,
     inherited_bytes: usize,
     /// The index of a durable checkpoint through which the log has not been trimmed yet.
     trimmable_through: Option<Index>,
@@ -185,6 +187,8 @@ struct NodeRecord {
     time: expiry::cluster_time::Member,
     grace: expiry::grace::Member,
     read_quorum: raft::read_quorum::Member,
+    failover: progress::failover::Member,
+    late_round: progress::late_rounds::Member,
     /// Its oldest retained event when a history read last completed or failed.
     oldest_event: V2Index,
     /// Whether its open history slice had lost values at its start or its last checkpoint.
@@ -393,7 +397,7 @@ impl Checks {
         self.election.on_disk_rollback(node_index);
     }
 
-    /// P8: the node must neither vote nor acknowledge until its log reaches `acknowledged` again.
+    /// The node must neither vote nor acknowledge until its log reaches `acknowledged`.
     pub(crate) fn require_repair(&mut self, node_index: usize, acknowledged: Index) {
         let image = self.durability.image_mut(node_index);
         *image = std::mem::take(image).needing_repair(Some(acknowledged));
@@ -444,6 +448,10 @@ impl Checks {
                     Some(applied.index.min(replica.raft().persisted_index()));
                 record.maintenance.on_checkpoint_durable();
                 record.just_checkpointed = true;
+                record.sizes = Some(Sizes::new(&self.config, replica.policy(), replica.store()));
+            }
+            Input::SetPolicy(policy) => {
+                record.sizes = Some(Sizes::new(&self.config, policy, replica.store()));
             }
             Input::HistoryRead { .. }
             | Input::HistoryReadFor { .. }

@@ -72,7 +72,7 @@ faults! {
         runs: 50 gap: 0 disturbs: true,
     P12 "members run with lower thresholds and write throttling than in production"
         runs: 75 gap: 0 disturbs: false,
-    K10 "a client cancels a request just after it has arrived"
+    K10 "a client or an operator cancels a request, mostly just after it has arrived"
         runs: 40 gap: 0 disturbs: false,
     O1 "an operator takes a backup of a member, and later restores it"
         runs: 60 gap: 10 disturbs: false,

@@ -359,7 +359,14 @@ pub fn generate(
             } else {
                 When::Exists
             };
-            put(parent, Content::Directory, when, Some(ttl))
+            // A directory that loses its TTL leaves its keys to expire by their own.
+            let is_lifted = when == When::Exists && draw.one_in(3);
+            put(
+                parent,
+                Content::Directory,
+                when,
+                (!is_lifted).then_some(ttl),
+            )
         }
     };
     PlannedRequest::Write(Arc::new(make::command_with(id, operation)))

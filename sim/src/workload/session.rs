@@ -92,7 +92,46 @@ pub(crate) fn setup(draw: &mut Draw) -> Vec<AuthEdit> {
     edits
 }
 
-pub(crate) fn edit(draw: &mut Draw) -> Vec<AuthEdit> {
+/// The edit of an etcdctl command. It creates users and roles empty, and extends them afterwards, so
+/// nothing would replace what a deleted one of that name has left behind.
+fn etcdctl_edit(auth: &Auth, draw: &mut Draw) -> Vec<AuthEdit> {
+    if let Some(name) = ROLES.iter().find(|it| !auth.roles().contains_key(**it)) {
+        return vec![AuthEdit::Role((*name).to_owned(), Some(Role::default()))];
+    }
+    if let Some(name) = USERS.iter().find(|it| !auth.users().contains_key(**it)) {
+        return vec![user(name, "first", &[])];
+    }
+    let (name, role) = (*draw.pick(&USERS), *draw.pick(&ROLES[..2]));
+    let with_roles = |name: &str, change: &dyn Fn(&mut Vec<String>)| {
+        let mut user = User::clone(&auth.users()[name]);
+        change(user.roles.get_or_insert_default());
+        AuthEdit::User(name.to_owned(), Some(user))
+    };
+    let revoke = |name: &str| with_roles(name, &|roles| roles.retain(|it| it != role));
+    match draw.weighted(&[3, 3, 1, 2, 1]) {
+        0 => {
+            let ((key, end), mut grants) = (draw.pick(&RANGES), auth.grants(role).to_vec());
+            grants.retain(|it| !it.has_range(key.as_bytes(), end.as_bytes()));
+            grants.push(Grant::new(key.as_bytes(), end.as_bytes(), true, true));
+            vec![AuthEdit::Grants(role.to_owned(), grants)]
+        }
+        1 => vec![with_roles(name, &|roles| {
+            roles.retain(|it| it != role);
+            roles.push(role.to_owned());
+        })],
+        2 => vec![revoke(name)],
+        3 => {
+            let deletion = AuthEdit::Role(role.to_owned(), None);
+            USERS.into_iter().map(revoke).chain([deletion]).collect()
+        }
+        _ => vec![AuthEdit::User(name.to_owned(), None)],
+    }
+}
+
+pub(crate) fn edit(auth: &Auth, draw: &mut Draw) -> Vec<AuthEdit> {
+    if draw.percent(40) {
+        return etcdctl_edit(auth, draw);
+    }
     let (name, role_name) = (
         *draw.pick(&USERS),
         *draw.pick(&["one", "one", "two", "guest"]),

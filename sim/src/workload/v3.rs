@@ -36,6 +36,8 @@ pub(crate) struct Memory {
     keys: BTreeMap<Value, KeyValue>,
     lease: Option<i64>,
     next_page: Option<Range>,
+    /// The last read of a past revision, for which its member may have cached a view.
+    past_read: Option<Range>,
 }
 
 impl Memory {
@@ -50,6 +52,9 @@ impl Memory {
             self.lease = renewed.map(|(&id, _)| id);
         }
         let Ok(Reply::Kv(result)) = reply else { return };
+        if let Request::Kv(Op::Range(range @ Range { revision: 1.., .. })) = request {
+            self.past_read = Some(range.clone());
+        }
         self.learn_keys(result);
         if let (
             Request::Kv(Op::Range(range)),
@@ -151,6 +156,8 @@ impl Generator<'_> {
             let continues_listing = self.memory.next_page.is_some() && self.draw.percent(40);
             let request = if continues_listing && let Some(page) = self.memory.next_page.take() {
                 Request::Kv(Op::Range(page))
+            } else if let Some(range) = self.similar_read() {
+                Request::Kv(Op::Range(range))
             } else if self.purges && self.draw.one_in(25) {
                 Request::Purge(self.revision())
             } else if self.draw.percent(keepalive_percent) {
@@ -175,6 +182,20 @@ impl Generator<'_> {
             admitted: (is_write && self.draw.one_in(4)).then_some(authorized),
             operation: Operation::V3(Box::new(Call { user, request })),
         }))
+    }
+
+    /// Sometimes repeats the last read of the past, at about its revision or at a recent one.
+    fn similar_read(&mut self) -> Option<Range> {
+        let mut range = self
+            .memory
+            .past_read
+            .take()
+            .filter(|_| self.draw.percent(60))?;
+        range.revision = match self.draw.percent(50) {
+            true => range.revision + self.number(8) - 2,
+            false => self.revision(),
+        };
+        Some(range)
     }
 
     /// A v2 client's key, or now and then its parent or a child, so that keys get shadowed.

@@ -315,6 +315,9 @@ impl Simulation {
             } => return self.inject_added(fault, count, node_index),
             Scheduled::Evaluate(deferred) => return self.evaluate(*deferred),
             Scheduled::Hint(hint) => return self.deliver_hint(hint),
+            Scheduled::ScenarioStep => {
+                return self.step_heal(Heal::continue_scenario).unwrap_or(Ok(()));
+            }
             Scheduled::Session(event) => return self.on_session_event(event),
             Scheduled::Storage(event) => return self.on_storage_event(event),
             Scheduled::Restore(backup) => return backup.restore(&mut self.checks),

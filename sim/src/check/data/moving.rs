@@ -41,7 +41,7 @@ pub(super) fn check(node_index: usize, source: &Store, config: &Config) -> Verdi
         .chain([lease, Record::for_move()]);
     let store = backup::load(source.revision().0, records)
         .map_err(|error| Violation::new("O5", &[node_index], error.to_string()))?;
-    let (frozen, first_version) = (contents(&store), store.auth().changed());
+    let frozen = contents(&store);
     let (replica, now) = start_restored(store, config);
     let mut member = Member {
         replica,
@@ -57,8 +57,12 @@ pub(super) fn check(node_index: usize, source: &Store, config: &Config) -> Verdi
         Need::Call(&Request::Revoke(LEASE)),
     );
     expect(revocation.is_err(), "a copy admits a client's write")?;
-    member.set_role(Some(MoveRole::Handover));
-    member.call(Request::Revoke(LEASE), Some(first_version));
+    // A new epoch fences earlier writes, even if the role stays.
+    for role in [MoveRole::Copy, MoveRole::Handover, MoveRole::Handover] {
+        let earlier = member.replica.store().auth().changed();
+        member.set_role(Some(role));
+        member.call(Request::Revoke(LEASE), Some(earlier));
+    }
     member.wait(late);
     let is_frozen = contents(member.replica.store()) == frozen;
     expect(
@@ -82,10 +86,9 @@ fn contents(store: &Store) -> (i64, usize) {
 
 impl Member {
     fn set_role(&mut self, role: Option<MoveRole>) {
-        self.call(
-            Request::Move(role.map(|it| MoveState::RESTORED.next(it, 1))),
-            None,
-        );
+        let current = self.replica.store().auth().move_state();
+        let current = current.unwrap_or(MoveState::RESTORED);
+        self.call(Request::Move(role.map(|it| current.next(it, 1))), None);
     }
 
     fn call(&mut self, request: Request, admitted: Option<Index>) {

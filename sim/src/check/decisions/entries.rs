@@ -63,13 +63,14 @@ impl Checks {
     }
 
     fn check_entry(&mut self, node_index: usize, entry: &Entry, replica: &Replica) -> Verdict {
+        let sizes = self.sizes(node_index, replica);
         let (member, at) = (&self.records[node_index].decisions, entry.id);
         let context = &member.entries;
         let Payload::Command(command) = &entry.payload else {
             return Ok(());
         };
         if is_new_data(command) {
-            let is_throttled = member.throttle.is_in_force(replica);
+            let is_throttled = member.throttle.is_in_force(replica, sizes);
             ensure(!is_throttled, "G8", &[node_index], || {
                 format!("n{node_index} accepts {at} although its checkpoint is too far behind")
             })?;

@@ -4,6 +4,7 @@
 use quorate_core::raft::Entry;
 use quorate_core::{Index, Policy, Replica, Write};
 
+use crate::check::limits::memory::Sizes;
 use crate::check::{Checks, Verdict, ensure};
 use crate::marks::CoverageMark;
 
@@ -22,8 +23,8 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    pub(super) fn on_idle(&mut self, replica: &Replica) {
-        self.was_behind = is_behind(replica);
+    pub(super) fn on_idle(&mut self, replica: &Replica, sizes: Sizes) {
+        self.was_behind = is_behind(replica, sizes);
         self.has_low_margin = has_low_margin(replica.policy());
         self.was_required = self.was_behind && self.is_checkpointing;
     }
@@ -34,8 +35,8 @@ impl Throttle {
     }
 
     /// Whether throttling is required now, and already was when the member was last idle.
-    pub(super) fn is_in_force(&self, replica: &Replica) -> bool {
-        self.was_required && self.is_checkpointing && is_behind(replica)
+    pub(super) fn is_in_force(&self, replica: &Replica, sizes: Sizes) -> bool {
+        self.was_required && self.is_checkpointing && is_behind(replica, sizes)
     }
 }
 
@@ -45,9 +46,8 @@ fn has_low_margin(policy: &Policy) -> bool {
         .is_some_and(|bytes| bytes < REACHABLE_BYTES)
 }
 
-fn is_behind(replica: &Replica) -> bool {
-    let limit = replica.memory_plan().checkpoint_backlog_max;
-    limit.is_some_and(|limit| {
+fn is_behind(replica: &Replica, sizes: Sizes) -> bool {
+    sizes.backlog_bytes.is_some_and(|limit| {
         let backlog = replica.checkpointed().index.0 + 1..=replica.store().applied().index.0;
         let entries = backlog.filter_map(|index| replica.raft().entry(Index(index)));
         let mut running_totals = entries.map(Entry::weight).scan(0, |sum, weight| {
@@ -65,6 +65,7 @@ impl Checks {
         write: &Write,
         replica: &Replica,
     ) -> Verdict {
+        let sizes = self.sizes(node_index, replica);
         let record = &self.records[node_index];
         // `entries.rs` checks a leader's new entries.
         if replica.raft().is_leader() || record.is_disk_full {
@@ -75,7 +76,7 @@ impl Checks {
             throttle.was_required && !is_empty,
             CoverageMark::FollowerThrottled,
         );
-        let is_allowed = is_empty || !throttle.is_in_force(replica);
+        let is_allowed = is_empty || !throttle.is_in_force(replica, sizes);
         ensure(is_allowed, "G8", &[node_index], || {
             format!("n{node_index} writes {write} although its checkpoint is too far behind")
         })

@@ -35,6 +35,10 @@ impl Checks {
         }
         if self.enabled {
             self.record_confirmation(node_index, from, message, replica);
+            let record = &mut self.records[node_index];
+            let local = record.decisions.clock().unwrap_or_default();
+            record.failover.on_receive(local, from, message);
+            record.late_round.on_receive(from, message, replica.raft());
         }
         let (raft, term) = (replica.raft(), message.term);
         match &message.body {

@@ -30,7 +30,9 @@ impl Checks {
             record.just_installed = true;
             record.has_installed_snapshot = true;
             record.retained_history = RetainedHistory::default();
+            record.sizes = None;
         }
+        self.sizes(node_index, replica);
         let step = Step {
             now,
             node_index,

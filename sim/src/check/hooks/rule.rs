@@ -44,7 +44,8 @@ macro_rules! enforce {
             expiry::ttl, consistency::watch, limits::queues, consistency::state, v3, limits::space,
             limits::traffic, consistency::linearizability, progress::liveness,
             progress::read_rounds, progress::forwarding, limits::maintenance, decisions,
-            limits::quota, data::purge, expiry::cluster_time, expiry::grace, raft::read_quorum)
+            limits::quota, data::purge, expiry::cluster_time, expiry::grace, raft::read_quorum,
+            progress::failover, progress::late_rounds)
     };
     ($checks:expr, $hook:ident, $context:expr; $($($family:ident)::+),*) => {{
         let context = $context;

@@ -250,6 +250,7 @@ fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
         || idle.replica.is_removed()
         || idle.replica.raft().is_installing()
         || idle.replica.store().has_backlog();
+    let planned_bytes = checks.sizes(idle.node_index, idle.replica).checkpoint_bytes;
     let maintenance = &mut checks.records[idle.node_index].maintenance;
     let suspended_until = checks.suspended_until;
     // A member may scale its threshold to 1/32 of its store, up to four times the setting.
@@ -258,7 +259,6 @@ fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
     if idle.replica.policy().scales_checkpoints {
         config.checkpoint_bytes = share.clamp(config.checkpoint_bytes, 4 * config.checkpoint_bytes);
     }
-    let planned_bytes = idle.replica.memory_plan().checkpoint_bytes_max;
     config.checkpoint_bytes = config.checkpoint_bytes.min(planned_bytes);
     maintenance.check_idle(
         idle.node_index,

@@ -193,6 +193,7 @@ pub fn check_snapshot_count(node_index: usize, count: usize) -> Verdict {
 
 /// B2: once a trim has finished, the log keeps no more than the limit for lagging peers.
 fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
+    let sizes = checks.sizes(step.node_index, step.replica);
     let (raft, record) = (step.replica.raft(), &mut checks.records[step.node_index]);
     if raft.is_trimming() {
         return Ok(());
@@ -204,12 +205,11 @@ fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     // Entries appended since the trim may stay until the next one.
     let appended_bytes: usize = record.new_entries(raft).map(Entry::weight).sum();
     let is_sending_snapshot = !record.snapshot_targets.is_empty() || !raft.sending().is_empty();
-    let mut limit = step.replica.memory_plan().log_bytes;
+    let mut limit = sizes.log_bytes;
     // A peer that receives a snapshot needs the log after it, so the limit grows.
     if is_sending_snapshot {
         let snapshot_bytes = usize::try_from(record.snapshot_bytes).unwrap_or(usize::MAX);
-        let extra_min = step.replica.memory_plan().snapshot_log_bytes;
-        limit = limit.saturating_add(extra_min.max(snapshot_bytes));
+        limit = limit.saturating_add(sizes.snapshot_log_bytes.max(snapshot_bytes));
     }
     let bytes = raft.log_bytes() - appended_bytes;
     check_log_retention(
@@ -256,7 +256,7 @@ fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     let trimmed = trimmed.map(|entry| entry.entry().weight()).sum();
     // More is retained for a peer that is receiving a snapshot.
     let is_sending_snapshot = raft.sending().values().any(|last| last.next() >= start);
-    let limit = step.replica.memory_plan().log_bytes;
+    let limit = checks.sizes(node_index, step.replica).log_bytes;
     // The log size up to which such a trim is a violation.
     let retention_min = if is_sending_snapshot && !is_new_transfer {
         limit.saturating_add(limit / 8)

@@ -126,8 +126,8 @@ struct State {
     are_tables_full: bool,
     table_bytes_max: u64,
     log_refusals: u64,
-    /// The least free space that `volume` has reported, until it is taken.
-    least_reported: Option<u64>,
+    /// The least and the most free space that `volume` has reported, until they are taken.
+    reported: Option<(u64, u64)>,
     sync_error: Option<SyncError>,
     now: Time,
     /// The number of the running process. The operations of earlier ones fail.
@@ -269,9 +269,9 @@ impl SimFileSystem {
         self.lock().log_refusals
     }
 
-    /// The least free space that the process has measured since the last call.
-    pub(crate) fn take_least_reported(&self) -> Option<u64> {
-        self.lock().least_reported.take()
+    /// The least and the most free space that the process has measured since the last call.
+    pub(crate) fn take_reported(&self) -> Option<(u64, u64)> {
+        self.lock().reported.take()
     }
 
     /// The largest size that the rows of a table store have had, with the overwritten ones.
@@ -631,7 +631,8 @@ impl FileSystem for SimFileSystem {
     fn volume(&self, path: &Path) -> Option<Volume> {
         let mut state = self.inspect().ok()?;
         let available = state.available(FileKind::of(path));
-        state.least_reported = Some(state.least_reported.unwrap_or(available).min(available));
+        let (least, most) = state.reported.unwrap_or((available, available));
+        state.reported = Some((least.min(available), most.max(available)));
         Some(Volume {
             available,
             total: state.capacity,

@@ -524,7 +524,7 @@ impl Simulation {
         );
         if let Some(heal) = &mut self.heal {
             if result.is_ok() {
-                heal.on_success(client);
+                heal.on_success(client, client == self.ctx.probe_client());
             }
             match result {
                 _ if client != self.ctx.probe_client() => {}
@@ -585,6 +585,9 @@ impl Simulation {
     }
 
     pub(in crate::world) fn on_cancel(&mut self, node_index: usize, request: RequestId) -> Verdict {
+        if self.operator.pending.contains_key(&(node_index, request)) && self.ctx.is_fault_phase() {
+            return self.step_replica(node_index, Input::Cancel { request });
+        }
         let process = self.nodes[node_index].running_mut();
         if !process.requests.contains_key(&request) {
             return Ok(());

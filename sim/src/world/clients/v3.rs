@@ -139,6 +139,9 @@ impl Simulation {
                 credit,
             },
         );
+        if self.ctx.draw(Purpose::Watcher, stream, watch.0).percent(50) {
+            self.feed_input(node_index, Input::OmitPreviousValues { watch });
+        }
         self.schedule_progress_request(node_index, watch);
         self.request_poll(node_index)
     }

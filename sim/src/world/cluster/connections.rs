@@ -152,6 +152,7 @@ impl Transport<'_> {
         replica.handle_input(local, connected);
         if let Some(time) = round_trip {
             replica.handle_input(local, Input::RoundTrip { peer, time });
+            self.checks.on_round_trip(to, peer, time);
         }
         Ok(true)
     }

@@ -96,6 +96,7 @@ impl Simulation {
         self.operator
             .pending
             .insert((node_index, request), (change, self.ctx.now));
+        self.injector().cancel_soon(node_index, request);
         self.request_poll(node_index)
     }
 

@@ -125,17 +125,6 @@ impl Cluster {
         inbox.insert((arrival, self.inputs), input);
     }
 
-    /// Drops the messages that are on their way to a member.
-    pub(super) fn lose_messages_to(&mut self, member: usize) {
-        let inbox = &mut self.members[member].inbox;
-        inbox.retain(|_, input| !matches!(input, Input::Receive { .. }));
-    }
-
-    /// Keeps a member from running for so long. Its inputs wait.
-    pub(super) fn freeze(&mut self, member: usize, duration: Duration) {
-        self.members[member].busy_until = self.now + duration;
-    }
-
     /// Runs the next step of any member. Returns the member, and its outputs for clients.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the rest go to clients")]
     pub(super) fn step(&mut self) -> Result<(usize, Vec<Output>), Violation> {

@@ -48,6 +48,17 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
             && it.cluster.leader().is_some_and(|leader| leader != corrupt)
     })?;
 
+    for (input, goal) in [
+        (Input::DirectoryLost, "it stays aside without its files"),
+        (Input::DirectoryReturned, "it stays aside with them again"),
+    ] {
+        drill.cluster.send(corrupt, input);
+        let end = drill.cluster.now + WRITE_INTERVAL;
+        drill.run_until(goal, |it| {
+            it.cluster.now >= end && impairment(it) == Some(Impairment::Corrupt)
+        })?;
+    }
+
     drill.checks.corruption = Some((id, since..drill.next_index()));
     drill.run_until("the alarm ends once the states agree", |it| {
         it.checks.members.values().all(|it| !it.alarm.is_raised()) && impairment(it).is_none()

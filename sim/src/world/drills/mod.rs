@@ -1,10 +1,9 @@
 //! The drills. They use the same checkers as the main simulation, and cover what that rarely or
-//! never reaches: greedy clients, lasting overload, corrupt members, and the timing of requests and
-//! failover on a network without jitter.
+//! never reaches: greedy clients, lasting overload, corrupt members, and the timing of requests on
+//! a network without jitter.
 
 mod cluster;
 mod demotion;
-mod failover;
 mod greedy;
 mod hashes;
 mod latency;
@@ -20,13 +19,12 @@ const STREAM: u64 = 1 << 52;
 type Drill = fn(Draw) -> Verdict;
 
 /// `(drill, its random stream, n)`. The drill runs in one of `n` seeds.
-const DRILLS: [(Drill, u64, u64); 7] = [
+const DRILLS: [(Drill, u64, u64); 6] = [
     // The greedy drill takes about as long as the rest of a seed.
     (greedy::run, 3, 4),
     (overload::run, 10, 3),
     (hashes::run, 12, 8),
     (latency::run, 4, 8),
-    (failover::run, 13, 2),
     (demotion::run, 14, 8),
     (slow_checkpoints::run, 15, 16),
 ];

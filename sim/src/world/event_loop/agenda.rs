@@ -20,6 +20,8 @@ pub(crate) enum Scheduled {
     Evaluate(Box<DeferredReply>),
     Restore(Box<Backup>),
     Hint(Hint),
+    /// A step of the heal phase's scenario, between two ticks.
+    ScenarioStep,
     Session(SessionEvent),
     Storage(StorageEvent),
 }
@@ -39,6 +41,7 @@ impl Ranked for Scheduled {
             Self::Evaluate(_) => (129, 0),
             Self::Restore(_) => (130, 0),
             Self::Hint(_) => (131, 0),
+            Self::ScenarioStep => (132, 0),
             Self::Session(_) => (140, 0),
             Self::Storage(_) => (141, 0),
         }

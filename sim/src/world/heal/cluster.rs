@@ -22,6 +22,7 @@ use crate::marks::CoverageMark;
 use crate::rng::Draw;
 use crate::trace::event::Event;
 use crate::world::Simulation;
+use crate::world::event_loop::agenda::Scheduled;
 use crate::world::member::deferred::Backup;
 use crate::world::member::node::{LogTask, Node};
 use crate::world::observers::coverage::CoverageTracker;
@@ -213,6 +214,43 @@ impl<'a> Cluster<'a> {
         self.0.checks.on_disk_rollback(node_index);
         // Messages arrive in order, as on a QUIC stream.
         self.0.network.set_latency(Duration::from_micros(200));
+    }
+
+    /// Restarts a member whose disk is idle without the list of its WAL's segments.
+    pub(super) fn lose_segment_list(&mut self, node_index: usize) {
+        let last = self.nodes.replica(node_index).raft().last().index;
+        self.0.restart(node_index);
+        self.storages[node_index].lose_segment_list();
+        self.0.nodes[node_index].impaired = true;
+        self.0.checks.require_repair(node_index, last.next());
+    }
+
+    /// Gives all links this constant round-trip time, and reports it to the voters.
+    pub(super) fn set_round_trip(&mut self, time: Duration) -> Verdict {
+        self.0.network.set_latency(time / 2);
+        let voters = self.roster.voters();
+        for &voter in &voters {
+            for &other in voters.iter().filter(|&&it| it != voter) {
+                let peer = self.nodes[other].id;
+                self.0.checks.on_round_trip(voter, peer, time);
+                self.0
+                    .step_replica(voter, Input::RoundTrip { peer, time })?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn schedule_hint(&mut self, to: usize, gone: usize, delay: Duration) {
+        self.0.schedule_hint(to, self.nodes[gone].id, delay);
+    }
+
+    pub(super) fn schedule_step(&mut self, delay: Duration) {
+        self.0.ctx.schedule(delay, Scheduled::ScenarioStep);
+    }
+
+    /// Has a member's checkpoint thread look at its files now, instead of at its next interval.
+    pub(super) fn wake_checkpointer(&mut self, node_index: usize) {
+        self.0.wake_checkpointer(node_index, Duration::ZERO);
     }
 
     pub(super) fn change_policy(&mut self, node_index: usize, change: impl FnOnce(&mut Policy)) {

@@ -9,6 +9,10 @@ use crate::faults::kind::Fault;
 impl Heal {
     pub(super) fn isolate_with_writes(&mut self, cluster: &mut Cluster<'_>, node_index: usize) {
         cluster.isolate_with_writes(node_index);
+        // The next leader's entries then replace those of a write that is still in flight.
+        if has_stalled_disk(cluster) {
+            self.slow_writer = Some((node_index, cluster.ctx.timeout_max() * 4));
+        }
         self.healthy.retain(|&other| other != node_index);
         self.enter_stage(cluster, Stage::LeaderIsolated(node_index));
     }
@@ -71,7 +75,7 @@ impl Heal {
         cluster.send_probe(cluster.short_ttl_write(), node_index);
         self.enter_stage(cluster, Stage::AwaitExpiry(elected));
         self.expiry_window = Some(self.new_expiry_window(cluster));
-        self.slow_writer = Some(node_index);
+        self.slow_writer = Some((node_index, timeout_max / 5));
         Ok(())
     }
 
@@ -96,9 +100,14 @@ impl Cluster<'_> {
     }
 }
 
+fn has_stalled_disk(cluster: &Cluster<'_>) -> bool {
+    cluster.draw(Choice::StalledLeader).percent(40)
+}
+
 fn maybe_corrupt_log_tail(cluster: &mut Cluster<'_>, node_index: usize) {
     let mut draw = cluster.draw(Choice::CorruptLogTail);
-    if draw.percent(60) && cluster.roster.can_repair(&cluster.nodes, node_index) {
+    let is_wanted = draw.percent(60) && !has_stalled_disk(cluster);
+    if is_wanted && cluster.roster.can_repair(&cluster.nodes, node_index) {
         cluster.restart(node_index);
         let is_hit = cluster.storages[node_index]
             .files

@@ -5,20 +5,27 @@
 //!
 //! If it is the whole data directory or the log's, the member must acknowledge nothing more and
 //! create no file there, while the others go on without it. Without a log, it must write a
-//! checkpoint. If the files then return, it must catch up, and survive a restart too.
+//! checkpoint. If the files then return, it must catch up, write to its log and its tables again,
+//! and survive a restart too.
+//!
+//! The files go at any moment of a write, and perhaps of a checkpoint.
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_core::Index;
 use quorate_core::replica::Impairment;
 
 use super::{Choice, Cluster};
-use crate::check::{Verdict, ensure};
+use crate::check::{Verdict, Violation, ensure};
 use crate::env::clock::Time;
 use crate::env::file_system::{FileKind, Moved};
 use crate::marks::CoverageMark;
 use crate::rng::Draw;
+
+/// The longest pause after a checkpoint that has failed.
+const BACKOFF_MAX: Duration = Duration::from_secs(32);
 
 #[derive(Clone, Debug)]
 pub(super) struct LostFiles {
@@ -29,6 +36,7 @@ pub(super) struct LostFiles {
 
 #[derive(Clone, Debug)]
 enum Phase {
+    Write,
     Inject,
     /// The member has yet to repair this file. Before, it had made `repairs` repairs.
     Repair {
@@ -38,6 +46,8 @@ enum Phase {
     Restarted,
     Emptied(Emptied),
     Returned,
+    /// The member has yet to save the entries through this index.
+    Saving(Index),
 }
 
 #[derive(Clone, Debug)]
@@ -54,7 +64,7 @@ impl LostFiles {
     pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Self {
         Self {
             victim: *draw.pick(&cluster.roster.voters()),
-            phase: Phase::Inject,
+            phase: Phase::Write,
             since: cluster.ctx.now,
         }
     }
@@ -64,6 +74,7 @@ impl LostFiles {
         let waited = cluster.ctx.now.since(self.since);
         let timeout = cluster.ctx.timeout_max() * 20 + cluster.backlog_time(&voters);
         let next = match &self.phase {
+            Phase::Write => self.write(cluster)?,
             Phase::Inject => self.inject(cluster),
             Phase::Repair { path, repairs } => {
                 let storage = &cluster.storages[victim];
@@ -102,6 +113,17 @@ impl LostFiles {
                 if !is_healthy {
                     return cluster.check_converged("F6", &voters, waited <= timeout);
                 }
+                cluster.checkpoint_now(victim)?;
+                Phase::Saving(cluster.nodes.replica(victim).store().applied().index)
+            }
+            &Phase::Saving(index) => {
+                let persisted = cluster.nodes.replica(victim).raft().persisted_index();
+                let saved = persisted.min(cluster.nodes[victim].tables.applied.index);
+                if saved < index {
+                    return ensure(waited <= timeout + BACKOFF_MAX, "F6", &[victim], || {
+                        format!("n{victim} has its files back, but saves only {saved} of {index}")
+                    });
+                }
                 cluster.mark_if(true, CoverageMark::DirectoryReturned);
                 cluster.suspend_audits(None);
                 cluster.restart(victim);
@@ -128,6 +150,8 @@ impl LostFiles {
                     return Ok(());
                 };
                 cluster.storages[victim].files.move_back(moved);
+                cluster.abandon(cluster.ctx.probe_client())?;
+                cluster.send_write_probe(others.first().copied().unwrap_or(victim));
                 Phase::Returned
             }
         };
@@ -135,15 +159,28 @@ impl LostFiles {
         Ok(())
     }
 
+    fn write(&self, cluster: &mut Cluster<'_>) -> Result<Phase, Violation> {
+        let draw = &mut cluster.draw(Choice::TimeOfLoss);
+        if !cluster.is_probe_pending() {
+            cluster.send_write_probe(self.victim);
+        }
+        if draw.percent(50) {
+            cluster.checkpoint_now(self.victim)?;
+        }
+        let delay_max = Duration::from_millis(*draw.pick(&[1, 10]));
+        cluster.schedule_step(draw.duration_below(delay_max));
+        Ok(Phase::Inject)
+    }
+
     fn inject(&self, cluster: &mut Cluster<'_>) -> Phase {
         let (victim, draw) = (self.victim, &mut cluster.draw(Choice::LostFile));
         cluster.suspend_audits(Some(victim));
-        // A write meets the loss before the scrub does.
-        if !cluster.is_probe_pending() {
-            cluster.send_write_probe(victim);
+        // Otherwise the next write usually meets the loss before the scrub does.
+        if draw.percent(60) {
+            cluster.wake_checkpointer(victim);
         }
         let storage = &cluster.storages[victim];
-        if draw.percent(50) {
+        if draw.percent(60) {
             let choices: [(&str, &[FileKind]); 2] =
                 [("/", &FileKind::ALL), ("/wal", &[FileKind::Log])];
             let (directory, kinds) = *draw.pick(&choices);

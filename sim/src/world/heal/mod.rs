@@ -8,6 +8,8 @@ mod begin;
 mod checkpoints;
 mod cluster;
 mod divergent_leader;
+mod doubtful_log;
+mod failover;
 mod full_disk;
 mod holder;
 mod lost_files;
@@ -65,8 +67,8 @@ pub struct Heal {
     probe_phase: ProbePhase,
     /// The latency of the last probe, in the stage `CheckLatency`.
     probe_latency: Duration,
-    /// The member whose next WAL write is slow, though shorter than an election timeout.
-    slow_writer: Option<usize>,
+    /// The member whose next WAL write is slow, and by how much.
+    slow_writer: Option<(usize, Duration)>,
     scenario: Option<Scenario>,
 }
 
@@ -148,8 +150,11 @@ enum Choice {
     SlowLink = 10,
     Scenario = 11,
     Aftermath = 12,
+    Prelude = 13,
+    StalledLeader = 14,
     LosesFiles = 20,
     LostFile = 21,
+    TimeOfLoss = 22,
 }
 
 impl Heal {
@@ -206,8 +211,8 @@ impl Heal {
         let scenario = self.scenario.as_ref();
         if let Some(until) = scenario.and_then(|it| it.disk_stalled_until(node_index)) {
             until.since(ctx.now)
-        } else if self.slow_writer.take_if(|it| *it == node_index).is_some() {
-            ctx.options.config.election_timeout * 2 / 5
+        } else if let Some((_, delay)) = self.slow_writer.take_if(|(it, _)| *it == node_index) {
+            delay
         } else {
             Duration::ZERO
         }

@@ -215,7 +215,7 @@ impl Rollback {
 
 impl Nodes {
     /// Whether a running member's disk has no work in progress, so that a copy of it is intact.
-    fn is_disk_idle(&self, node_index: usize) -> bool {
+    pub(super) fn is_disk_idle(&self, node_index: usize) -> bool {
         let process = self[node_index].running();
         process.writing.is_none() && process.backlog.is_empty() && process.checkpoint.is_none()
     }

@@ -1,8 +1,11 @@
-//! Selects and runs the scenarios that start in a healed cluster and end the run.
+//! Selects and runs the scenarios that start in a healed cluster. A *prelude* leaves the cluster
+//! healthy for another scenario, and the others end the run.
 
 use std::time::Duration;
 
 use super::aftermath::Aftermath;
+use super::doubtful_log::DoubtfulLog;
+use super::failover::Failover;
 use super::lost_files::LostFiles;
 use super::outage::Outage;
 use super::rejoin::Rejoin;
@@ -15,6 +18,8 @@ use crate::env::clock::Time;
 #[derive(Clone, Debug)]
 pub(super) enum Scenario {
     Aftermath(Aftermath),
+    DoubtfulLog(DoubtfulLog),
+    Failover(Failover),
     LostFiles(LostFiles),
     Outage(Outage),
     Rejoin(Rejoin),
@@ -23,23 +28,50 @@ pub(super) enum Scenario {
 }
 
 impl Scenario {
+    /// Each `plan` returns `None` if the run does not meet the scenario's preconditions.
+    fn plan(cluster: &Cluster<'_>) -> Option<Self> {
+        let mut draw = cluster.draw(Choice::Scenario);
+        let mut scenario = match draw.below(100) {
+            0..18 => Outage::plan(cluster, &mut draw).map(Self::Outage),
+            18..40 => Rollback::plan(cluster, &mut draw).map(Self::Rollback),
+            40..64 => StepAside::plan(cluster, &mut draw).map(Self::StepAside),
+            64..74 => Some(Self::LostFiles(LostFiles::plan(cluster, &mut draw))),
+            _ => Rejoin::plan(cluster, &mut draw).map(Self::Rejoin),
+        };
+        if scenario.is_none() && draw.percent(50) {
+            scenario = Aftermath::plan(cluster, &mut draw).map(Self::Aftermath);
+        }
+        let mut draw = cluster.draw(Choice::LosesFiles);
+        if scenario.is_none() && draw.percent(20) {
+            scenario = Some(Self::LostFiles(LostFiles::plan(cluster, &mut draw)));
+        }
+        scenario
+    }
+
     /// When the WAL write that begins now will complete, if the scenario stalls the disk.
     pub(super) fn disk_stalled_until(&self, node_index: usize) -> Option<Time> {
         match self {
             Self::Outage(outage) => outage.disk_stalled_until(node_index),
             Self::StepAside(scenario) => scenario.disk_stalled_until(node_index),
-            Self::Aftermath(_) | Self::LostFiles(_) | Self::Rejoin(_) | Self::Rollback(_) => None,
+            Self::Aftermath(_)
+            | Self::DoubtfulLog(_)
+            | Self::Failover(_)
+            | Self::LostFiles(_)
+            | Self::Rejoin(_)
+            | Self::Rollback(_) => None,
         }
     }
 }
 
 impl Heal {
-    pub(crate) fn on_success(&mut self, client: usize) {
+    pub(crate) fn on_success(&mut self, client: usize, is_probe: bool) {
         match &mut self.scenario {
+            Some(Scenario::Failover(failover)) => failover.on_success(is_probe),
             Some(Scenario::Outage(outage)) => outage.on_success(client),
             Some(Scenario::StepAside(scenario)) => scenario.on_success(client),
             Some(
                 Scenario::Aftermath(_)
+                | Scenario::DoubtfulLog(_)
                 | Scenario::LostFiles(_)
                 | Scenario::Rejoin(_)
                 | Scenario::Rollback(_),
@@ -71,38 +103,46 @@ impl Heal {
         Some(rejoin)
     }
 
+    pub(super) fn begin_prelude(&mut self, cluster: &Cluster<'_>) -> bool {
+        let mut draw = cluster.draw(Choice::Prelude);
+        self.begin_planned(cluster, || match draw.below(100) {
+            0..25 => Failover::plan(cluster).map(Scenario::Failover),
+            25..35 => DoubtfulLog::plan(cluster, &mut draw).map(Scenario::DoubtfulLog),
+            _ => None,
+        })
+    }
+
     pub(super) fn begin_scenario(&mut self, cluster: &Cluster<'_>) -> bool {
+        self.begin_planned(cluster, || Scenario::plan(cluster))
+    }
+
+    fn begin_planned(
+        &mut self,
+        cluster: &Cluster<'_>,
+        plan: impl FnOnce() -> Option<Scenario>,
+    ) -> bool {
         let voters = cluster.roster.voters();
-        if self.healthy != voters
-            || !cluster.all_may_lead()
-            || cluster.nodes.leader_of(&voters).is_none()
-        {
-            return false;
-        }
-        let mut draw = cluster.draw(Choice::Scenario);
-        // `plan` returns `None` if the run does not meet the scenario's preconditions.
-        self.scenario = match draw.below(100) {
-            0..14 | 96.. => Outage::plan(cluster, &mut draw).map(Scenario::Outage),
-            14..28 | 88..96 => Rollback::plan(cluster, &mut draw).map(Scenario::Rollback),
-            28..56 => StepAside::plan(cluster, &mut draw).map(Scenario::StepAside),
-            _ => Rejoin::plan(cluster, &mut draw).map(Scenario::Rejoin),
-        };
-        if self.scenario.is_none() && draw.percent(50) {
-            self.scenario = Aftermath::plan(cluster, &mut draw).map(Scenario::Aftermath);
-        }
-        let mut draw = cluster.draw(Choice::LosesFiles);
-        if self.scenario.is_none() && draw.percent(30) {
-            self.scenario = Some(Scenario::LostFiles(LostFiles::plan(cluster, &mut draw)));
-        }
+        let is_healthy = self.healthy == voters
+            && cluster.all_may_lead()
+            && cluster.nodes.leader_of(&voters).is_some();
+        self.scenario = is_healthy.then(plan).flatten();
         if self.scenario.is_some() {
             self.enter_stage(cluster, Stage::Scenario);
         }
         self.scenario.is_some()
     }
 
-    pub(super) fn continue_scenario(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+    pub(in crate::world) fn continue_scenario(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         match self.scenario.as_mut().expect("the stage has a scenario") {
             Scenario::Aftermath(aftermath) => aftermath.step(cluster),
+            Scenario::DoubtfulLog(scenario) => match scenario.step(cluster)? {
+                true => self.begin_last_scenario(cluster),
+                false => Ok(()),
+            },
+            Scenario::Failover(failover) => match failover.step(cluster)? {
+                true => self.begin_last_scenario(cluster),
+                false => Ok(()),
+            },
             Scenario::LostFiles(scenario) => scenario.step(cluster),
             Scenario::Outage(outage) => outage.step(cluster),
             Scenario::Rejoin(rejoin) => rejoin.step(cluster),

@@ -79,9 +79,17 @@ impl Heal {
         }
         self.check_nothing_overdue(cluster)?;
         cluster.nodes.versions.check_format(&cluster.roster)?;
-        if self.begin_slow_link(cluster) || self.begin_scenario(cluster) {
+        if self.begin_slow_link(cluster) || self.begin_prelude(cluster) {
             return Ok(());
         }
+        self.begin_last_scenario(cluster)
+    }
+
+    pub(super) fn begin_last_scenario(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
+        if self.begin_scenario(cluster) {
+            return Ok(());
+        }
+        let all = cluster.roster.voters();
         let mut draw = cluster.draw(Choice::Transfer);
         let is_chosen = cluster.roster.voters().len() > 1 && draw.percent(50);
         let Some((term, leader)) = cluster.nodes.leader_of(&all).filter(|_| is_chosen) else {

@@ -64,6 +64,18 @@ impl Cluster<'_> {
             + self.nodes.snapshot_allowance(&self.ctx.options, healthy)
     }
 
+    /// The leader, if all voters follow it, are up to date and have no request left.
+    pub(super) fn settled_leader(&self) -> Option<(Term, usize)> {
+        let voters = self.roster.voters();
+        let serves = |&it: &usize| self.nodes.replica(it).impairment().is_none();
+        self.nodes.leader_of(&voters).filter(|_| {
+            self.all_may_lead()
+                && self.nodes.have_converged(&voters)
+                && self.find_unanswered(&voters).is_none()
+                && voters.iter().all(serves)
+        })
+    }
+
     pub(super) fn segments_to_bytes(&self, segments: usize) -> u64 {
         segments as u64 * self.ctx.options.segment_bytes
     }

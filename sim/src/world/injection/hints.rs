@@ -1,6 +1,8 @@
 //! Gives followers hints that their leader's process has ended: when it has (P14),
 //! and without reason (P15).
 
+use std::time::Duration;
+
 use quorate_core::NodeId;
 use quorate_core::replica::Input;
 
@@ -16,12 +18,14 @@ use crate::world::event_loop::streams;
 pub(crate) struct Hint {
     to: usize,
     peer: NodeId,
+    /// The heal phase gets no others, so it shows that the timeouts are enough.
+    is_for_scenario: bool,
 }
 
 impl Simulation {
     /// Notifies the other members that the process of this one has ended.
     pub(in crate::world) fn schedule_hints(&mut self, ended: usize) {
-        if self.ctx.options.intensities().level(FaultId::HINTS) == 0 {
+        if self.ctx.options.intensities().level(FaultId::HINTS) == 0 || !self.ctx.is_fault_phase() {
             return;
         }
         let (peer, stream) = (self.nodes[ended].id, streams::HINT | ended as u64);
@@ -34,7 +38,20 @@ impl Simulation {
                 _ => self.network.round_trip(to, ended) * 3 / 2,
             };
             self.ctx.faults.counters.record(FaultId::HINTS);
-            self.ctx.schedule(delay, Scheduled::Hint(Hint { to, peer }));
+            self.schedule_hint(to, peer, delay);
+        }
+    }
+
+    pub(in crate::world) fn schedule_hint(&mut self, to: usize, peer: NodeId, delay: Duration) {
+        let hint = self.hint(to, peer);
+        self.ctx.schedule(delay, Scheduled::Hint(hint));
+    }
+
+    const fn hint(&self, to: usize, peer: NodeId) -> Hint {
+        Hint {
+            to,
+            peer,
+            is_for_scenario: !self.ctx.is_fault_phase(),
         }
     }
 
@@ -47,18 +64,22 @@ impl Simulation {
         for to in (0..self.nodes.len()).filter(|&it| is_for_all || it == node_index) {
             let process = self.nodes[to].process();
             if let Some(peer) = process.and_then(|it| it.replica.raft().leader()) {
-                self.deliver_hint(Hint { to, peer })?;
+                self.deliver_hint(self.hint(to, peer))?;
             }
         }
         Ok(())
     }
 
-    /// The heal phase gets none, so it shows that the timeouts are enough.
-    pub(in crate::world) fn deliver_hint(&mut self, Hint { to, peer }: Hint) -> Verdict {
+    pub(in crate::world) fn deliver_hint(&mut self, hint: Hint) -> Verdict {
+        let Hint { to, peer, .. } = hint;
         let is_listening = self.nodes.is_running(to) && self.is_unpaused(to);
-        if !is_listening || self.nodes.versions[to].is_old() || !self.ctx.is_fault_phase() {
+        let is_wanted = self.ctx.is_fault_phase() || hint.is_for_scenario;
+        if !is_listening || self.nodes.versions[to].is_old() || !is_wanted {
             return Ok(());
         }
-        self.step_replica(to, Input::PeerGone { peer })
+        self.feed_input(to, Input::PeerGone { peer });
+        let local = self.nodes[to].clock.read(self.ctx.now);
+        self.checks.on_hint(local, to, peer, self.nodes.replica(to));
+        self.request_poll(to)
     }
 }

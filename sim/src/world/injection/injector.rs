@@ -88,7 +88,7 @@ impl Injector<'_> {
         Duration::from_micros(draw.below(intensity * 100))
     }
 
-    /// May have the client cancel a request within 2 ms of its arrival (K10).
+    /// May have the client cancel a request (K10), mostly within 2 ms of its arrival.
     pub(in crate::world) fn cancel_soon(&mut self, node_index: usize, request: RequestId) {
         let intensity = self.ctx.faults.intensity(FaultId::QUICK_CANCEL);
         if intensity == 0 {
@@ -105,7 +105,9 @@ impl Injector<'_> {
             count,
             chance,
         ) {
-            let delay = Duration::from_micros(draw.below(2_000));
+            let soon = Duration::from_millis(2);
+            let delay_max = *draw.pick(&[soon, soon, 20 * soon, self.ctx.timeout_max()]);
+            let delay = draw.duration_below(delay_max);
             self.ctx
                 .schedule(delay, Event::cancel(node_index, incarnation, request));
         }

@@ -255,6 +255,7 @@ impl Simulation {
         }
         process.check_cancelled_requests(node_index)?;
         self.set_timer(node_index);
+        self.tasks().maybe_interrupt(node_index);
         self.exit_if_removed(node_index)?;
         self.maybe_stop(node_index)
     }

@@ -11,7 +11,7 @@ use crate::world::cluster::roster::Roster;
 use crate::world::event_loop::context::Context;
 use crate::world::member::host::Hosts;
 use crate::world::member::nodes::Nodes;
-use crate::world::storage::{Storages, check_repair_is_due};
+use crate::world::storage::{Storages, check_repair_is_due, image_of};
 
 const RECOVERY_EVERY: u64 = 4;
 
@@ -68,9 +68,7 @@ impl Auditor<'_> {
                 .draw(Purpose::POWER_CUT_CHECK, count, node_index as u64 + 1);
             let state = self.storages.state_after_power_cut(node_index, &mut draw)?;
             check_repair_is_due(node_index, &self.nodes[node_index], &state)?;
-            let (hard_state, applied) = (state.hard_state, state.store.applied());
-            let image = Image::recovered(hard_state, applied, state.log_start, &state.entries);
-            images[node_index] = image.needing_repair(state.held);
+            images[node_index] = image_of(&state);
         }
         self.checks.check_power_loss(&images)
     }

@@ -6,6 +6,7 @@ use quorate_core::RequestId;
 use quorate_core::replica::Input;
 use quorate_core::session::WatchControl;
 use quorate_core::store::Operation;
+use quorate_core::store::v3::{KeyRange, Op, Range, Request};
 
 use super::SessionEvent;
 use super::episodes::{Action, LOCKS};
@@ -44,6 +45,7 @@ impl Simulation {
             }
             SessionEvent::Run(id) => self.run_task(id),
             SessionEvent::Deliver => self.tasks().deliver_due(),
+            SessionEvent::Interrupt(node_index) => self.read_all_keys(node_index),
             SessionEvent::Tenants => {
                 self.tasks().schedule_tenants();
                 (0..self.nodes.len()).try_for_each(|node_index| {
@@ -107,6 +109,22 @@ impl Simulation {
         let setup = command(Operation::Authorize(workload::setup(&mut draw)));
         let operation = self.tasks().new_link(node_index, &mut draw).1.next_id();
         self.submit_request(node_index, operation, Invocation::Write(setup.into()))
+    }
+
+    fn read_all_keys(&mut self, node_index: usize) -> Verdict {
+        if !self.tasks().serves_sessions(node_index) {
+            return Ok(());
+        }
+        let mut draw = self.sessions.draw();
+        let range = Range {
+            serializable: draw.percent(75),
+            ..KeyRange::all().into()
+        };
+        let read = command(Operation::V3(Box::new(
+            Request::Kv(Op::Range(range)).into(),
+        )));
+        let operation = self.tasks().new_link(node_index, &mut draw).1.next_id();
+        self.submit_request(node_index, operation, Invocation::Write(read.into()))
     }
 
     fn start_action(&mut self, action: Action) -> Verdict {
@@ -183,12 +201,13 @@ impl Simulation {
         invocation: Invocation,
     ) -> Verdict {
         let incarnation = self.nodes[node_index].incarnation;
-        let process = self.nodes[node_index].running_mut();
+        let process = self.nodes[node_index].running();
         let request = RequestId(process.last_request_id().0 + 1);
         // The member will give the request the next ID, so its timeout can be scheduled already.
         let timeout = Event::cancel(node_index, incarnation, request);
         self.ctx
             .schedule(self.ctx.options.client_timeout(), timeout);
+        self.injector().cancel_soon(node_index, request);
         self.checks.witness.on_invoke(operation, invocation.clone());
         let pending = Pending::new(operation, invocation, node_index);
         let attempt = Rc::new(pending.current_attempt(self.ctx.options.clients, false));
@@ -199,6 +218,7 @@ impl Simulation {
         };
         // The member checks the permissions on a transaction's leases first, with a read.
         // `on_request` would check the limits of writes, which do not apply yet.
+        let process = self.nodes[node_index].running_mut();
         process.next_request_id();
         process
             .requests

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use quorate_core::session::{Queue, Ticket};
-use quorate_core::store::v3::Request;
+use quorate_core::session::{Queue, Ticket, WatchOptions};
+use quorate_core::store::v3::{Request, Watch};
 use quorate_core::store::{ClientRequest, Value};
 
 use super::link::Link;
@@ -12,7 +12,7 @@ use super::queue::{Contend, Observe};
 use super::streams::Stream;
 use super::task::{Job, Task};
 use super::{SessionEvent, Tasks};
-use crate::check::session::{Intent, Login, TicketUse};
+use crate::check::session::{Intent, Login, StreamRequest, TicketUse};
 use crate::env::clock::nanos;
 use crate::rng::Draw;
 use crate::workload::session::{self as workload, ADMIN, LEASES, QUEUES};
@@ -37,12 +37,18 @@ pub(crate) enum Action {
     OpenStream,
     StreamRequests,
     Contend,
+    /// The last holder of a lock contends for it again, with the same lease.
+    ContendAgain,
     Abandon,
+    /// A client of any kind of call goes away, and its task ends wherever it is.
+    Disconnect,
     Proclaim,
     Resign,
     RevokeLockLease,
     Leader,
     Observe,
+    /// Compacts all history, which takes it from the watches of slow tasks.
+    Compact,
 }
 
 /// The lease ID with which a client contends for a lock.
@@ -74,7 +80,7 @@ impl LockLease {
 pub(super) const LOCKS: usize = 2;
 
 /// The weight of each action in episodes about permissions, about streams, and about locks.
-const WEIGHTS: [(Action, [u64; 3]); 17] = [
+const WEIGHTS: [(Action, [u64; 3]); 19] = [
     (Action::Edit, [14, 12, 5]),
     (Action::Call, [30, 2, 0]),
     (Action::Put, [14, 30, 0]),
@@ -87,11 +93,13 @@ const WEIGHTS: [(Action, [u64; 3]); 17] = [
     (Action::StreamRequests, [3, 30, 2]),
     (Action::Contend, [0, 0, 36]),
     (Action::Abandon, [0, 0, 9]),
+    (Action::Disconnect, [5, 5, 4]),
     (Action::Proclaim, [1, 0, 16]),
     (Action::Resign, [1, 1, 8]),
     (Action::RevokeLockLease, [0, 0, 5]),
     (Action::Leader, [0, 0, 3]),
     (Action::Observe, [0, 0, 7]),
+    (Action::Compact, [0, 1, 1]),
 ];
 
 #[derive(Debug, Default)]
@@ -99,6 +107,9 @@ pub(super) struct Memory {
     lock_leases: Vec<i64>,
     tickets: Vec<Ticket>,
     writes: Vec<(Login, Intent)>,
+    /// The last watch of history, and its member. Another with the opposite `prev_kv` follows, and
+    /// finds what the member has cached for this one.
+    replay: Option<(usize, Watch, WatchOptions)>,
 }
 
 fn recent<T: Clone>(items: &[T], draw: &mut Draw) -> Option<T> {
@@ -107,16 +118,24 @@ fn recent<T: Clone>(items: &[T], draw: &mut Draw) -> Option<T> {
 }
 
 impl Tasks<'_> {
-    /// Starts a task for `action` at a random member. Returns the task that it replaces, if any.
+    /// Starts a task for `action` at a random member. Returns the task that ends, if any.
     pub(super) fn spawn_action(&mut self, action: Action) -> Option<u64> {
         let draw = &mut self.sessions.draw();
         let node_index = self.session_member(draw)?;
+        if let Action::Disconnect = action {
+            let is_running = |task: &Task| self.nodes.is_unpaused(self.ctx.now, task.node_index);
+            return recent(&self.sessions.tasks_where(is_running), draw);
+        }
         let (id, link) = self.new_link(node_index, draw);
         let value = Value::from(format!("s{id}").as_str());
         let admin_percent = match action {
-            Action::Put | Action::Grant => 100,
+            Action::Put | Action::Grant | Action::Compact => 100,
             Action::Edit => 85,
-            Action::Contend | Action::Proclaim | Action::Resign | Action::RevokeLockLease => 75,
+            Action::Contend
+            | Action::ContendAgain
+            | Action::Proclaim
+            | Action::Resign
+            | Action::RevokeLockLease => 75,
             Action::OpenStream | Action::Observe | Action::Leader => 35,
             Action::Call
             | Action::Read
@@ -124,10 +143,11 @@ impl Tasks<'_> {
             | Action::Retry
             | Action::Watch
             | Action::StreamRequests
-            | Action::Abandon => 4,
+            | Action::Abandon
+            | Action::Disconnect => 4,
         };
         let mut login = workload::login(&link.auth, admin_percent, draw);
-        let job = self.job_for(action, &link, &mut login, value, draw)?;
+        let job = self.job_for(action, (node_index, &link), &mut login, value, draw)?;
         let is_stream = matches!(job, Job::Stream(_));
         let is_lasting =
             |job: &Job| matches!(job, Job::Stream(_) | Job::V2Watch(_) | Job::Observe(_));
@@ -146,6 +166,12 @@ impl Tasks<'_> {
         if draw.percent(85) {
             let held = Duration::from_nanos(draw.skewed(40_000_000));
             self.schedule_session(self.ctx.now + held, SessionEvent::Release(ticket));
+            // A slow observer then gets the release and the same key's return in one batch.
+            if draw.one_in(3) {
+                let again = self.ctx.now + held + Duration::from_millis(2);
+                self.schedule_session(self.ctx.now, SessionEvent::Act(Action::Observe));
+                self.schedule_session(again, SessionEvent::Act(Action::ContendAgain));
+            }
         }
     }
 
@@ -161,6 +187,13 @@ impl Tasks<'_> {
                 id,
                 Task::new(node_index, Login::Certificate(ADMIN), link, job),
             );
+            // A slow waiter then finds the release compacted.
+            if draw.one_in(6) {
+                for (action, millis) in [(Action::Put, 5), (Action::Compact, 25)] {
+                    let at = self.ctx.now + Duration::from_millis(millis);
+                    self.schedule_session(at, SessionEvent::Act(action));
+                }
+            }
         }
     }
 
@@ -168,7 +201,7 @@ impl Tasks<'_> {
     fn job_for(
         &mut self,
         action: Action,
-        link: &Link,
+        (node_index, link): (usize, &Link),
         login: &mut Login,
         value: Value,
         draw: &mut Draw,
@@ -177,7 +210,7 @@ impl Tasks<'_> {
         let name = *draw.pick(&QUEUES);
         let ticket_use = |request, it| Some(Job::Start(Intent::Call(request), Some(it)));
         let intent = match action {
-            Action::Edit => Intent::Edit(workload::edit(draw)),
+            Action::Edit => Intent::Edit(workload::edit(&link.auth, draw)),
             Action::Call => {
                 let user = match *login {
                     Login::Password(name, _) | Login::Certificate(name) => Some(name),
@@ -217,9 +250,13 @@ impl Tasks<'_> {
                 self.send_stream_requests(id, draw);
                 return None;
             }
-            Action::Contend => {
+            Action::Contend | Action::ContendAgain => {
                 let fresh = FIRST_LOCK_LEASE + memory.lock_leases.len() as i64;
-                let lease = match LockLease::draw(draw) {
+                let kind = match matches!(action, Action::ContendAgain) {
+                    true => LockLease::LastHolder,
+                    false => LockLease::draw(draw),
+                };
+                let lease = match kind {
                     LockLease::Fresh => fresh,
                     LockLease::Negative => -fresh,
                     LockLease::Recent => recent(&memory.lock_leases, draw).unwrap_or(fresh),
@@ -248,6 +285,11 @@ impl Tasks<'_> {
                 }
                 self.wake(id);
                 return None;
+            }
+            Action::Disconnect => return None,
+            Action::Compact => {
+                let revision = self.nodes.replica(node_index).store().v3_revision();
+                Intent::Call(Request::Compact(revision))
             }
             Action::Proclaim => {
                 let ticket = recent(&memory.tickets, draw)?;
@@ -283,9 +325,21 @@ impl Tasks<'_> {
             && let Some(process) = self.nodes[*node_index].process()
         {
             let revision = process.replica.store().v3_revision();
-            let requests =
-                (0..draw.between(1, 5)).map(|_| workload::stream_request(revision, draw));
-            stream.requests.extend(requests);
+            let replay = &mut self.sessions.memory.replay;
+            let twin = replay.take().filter(|(at, ..)| at == node_index);
+            if let Some((_, filter, mut options)) = twin {
+                (options.id, options.prev_kv) = (0, !options.prev_kv);
+                (stream.requests).push_back(StreamRequest::Create(filter, options));
+            }
+            for _ in 0..draw.between(1, 5) {
+                let request = workload::stream_request(revision, draw);
+                if let StreamRequest::Create(filter, options) = &request
+                    && (1..revision).contains(&filter.start_revision)
+                {
+                    *replay = Some((*node_index, filter.clone(), *options));
+                }
+                stream.requests.push_back(request);
+            }
             self.wake(id);
         }
     }

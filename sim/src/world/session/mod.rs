@@ -42,6 +42,9 @@ const STREAM: u64 = 1 << 59;
 /// So long that even a delivery to a single task delays the next one.
 const PAUSE_PER_TASK: Duration = Duration::from_millis(5);
 
+/// A slow task mostly gets the longest delays.
+const TASKS_PER_SLOW_TASK: u64 = 7;
+
 #[derive(Debug)]
 pub(super) struct Sessions {
     seed: Seed,
@@ -61,6 +64,8 @@ pub(crate) enum SessionEvent {
     Release(Ticket),
     Run(u64),
     Deliver,
+    /// A read of all keys arrives at this member.
+    Interrupt(usize),
     Tenants,
 }
 
@@ -119,6 +124,16 @@ impl Tasks<'_> {
         }
     }
 
+    /// Sometimes has a read arrive before a member goes on with a large entry.
+    pub(super) fn maybe_interrupt(&mut self, node_index: usize) {
+        if self.nodes.replica(node_index).store().is_mid_entry()
+            && self.ctx.is_fault_phase()
+            && self.sessions.draw().one_in(8)
+        {
+            self.schedule_session(self.ctx.now, SessionEvent::Interrupt(node_index));
+        }
+    }
+
     pub(super) fn drop_tasks(&mut self, node_index: usize) {
         self.sessions.servers.remove(&node_index);
         for id in self
@@ -169,14 +184,19 @@ impl Tasks<'_> {
     }
 
     fn wake(&mut self, id: u64) {
-        match self.sessions.tasks.get_mut(&id) {
-            Some(task) if !task.is_scheduled => task.is_scheduled = true,
-            Some(_) | None => return,
-        }
+        let tasks = &mut self.sessions.tasks;
+        let Some(task) = tasks.get_mut(&id).filter(|task| !task.is_scheduled) else {
+            return;
+        };
+        task.is_scheduled = true;
+        // Observers are few, and delay no one else.
+        let is_slow = id.is_multiple_of(TASKS_PER_SLOW_TASK)
+            || matches!(task.job, Job::Observe(_)) && id.is_multiple_of(2);
         let mut draw = self.sessions.draw();
         // In nanoseconds. Most delays are short, and a few let the member move far ahead.
         let delays_max = [100_000, 5_000_000, nanos(self.ctx.timeout_max()) / 4];
-        let delay_max = delays_max[draw.weighted(&[75, 21, 4])];
+        let weights = if is_slow { [30, 0, 70] } else { [75, 21, 4] };
+        let delay_max = delays_max[draw.weighted(&weights)];
         let at = self.ctx.now + Duration::from_nanos(1 + draw.below(delay_max));
         self.schedule_session(at, SessionEvent::Run(id));
     }

@@ -174,7 +174,11 @@ impl Storages {
         let mut bytes = bytes.to_vec();
         bytes[draw.index(last + 1)] ^= 1;
         volume.overwrite(&path, Some(Arc::new(bytes)));
-        let Ok((state, _)) = self.recover_from(node_index, &volume, 0) else {
+        let started = self.start_twice(node_index, volume, draw)?;
+        if path.ends_with("wal.segments") {
+            self.check_start_without_list(node_index, &intact.state, started.as_ref())?;
+        }
+        let Ok(state) = started else {
             return Ok(());
         };
         let [found, expected] = [&state, &intact.state].map(|it| it.entries.last().map(|it| it.id));
@@ -489,8 +493,10 @@ impl Auditor<'_> {
             || running.has_snapshot
             || !running.checkpoint_mail.is_empty()
             || process.writing.is_some();
-        let stray =
-            find_stray(&storage.files, &copy).filter(|_| !is_busy && storage.files.failures() == 0);
+        // Corrupt tables that a start has set aside stay for inspection, until a purge.
+        let stray = (stray_files(&storage.files, &copy).into_iter())
+            .find(|path| !path.contains(".damaged/"))
+            .filter(|_| !is_busy && storage.files.failures() == 0);
         ensure(
             stray.is_none() && !process.disk_full,
             "B3",
@@ -532,8 +538,8 @@ impl Auditor<'_> {
         let has_dead_rows = volume
             .oldest_dead_row()
             .is_some_and(|it| it <= start.change_number);
-        let stray = find_stray(&volume, &copy)
-            .filter(|path| !path.contains("/values/") && !survives_purge(path, start.index, &copy));
+        let stray = (stray_files(&volume, &copy).into_iter())
+            .find(|path| !path.contains("/values/") && !survives_purge(path, start.index, &copy));
         ensure(
             value.is_none() && !has_dead_rows && stray.is_none(),
             "A8",
@@ -580,7 +586,7 @@ fn survives_purge(path: &str, index: u64, copy: &Recovered) -> bool {
     id.is_some_and(|id| id.revision.0 > index || is_listed(id.revision))
 }
 
-fn find_stray(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
+fn stray_files(volume: &SimFileSystem, copy: &Recovered) -> Vec<String> {
     let kinds = [
         FileKind::Tables,
         FileKind::Values,
@@ -604,10 +610,8 @@ fn find_stray(volume: &SimFileSystem, copy: &Recovered) -> Option<String> {
         Some("new") => true,
         Some(_) | None => !needed.contains(*path) && !path.starts_with(&current),
     };
-    paths
-        .iter()
-        .find(is_stray)
-        .map(|path| path.display().to_string())
+    let stray = paths.iter().filter(is_stray);
+    stray.map(|path| path.display().to_string()).collect()
 }
 
 /// A file of history that contains one of the `names`, and that name.

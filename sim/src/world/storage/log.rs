@@ -1,6 +1,6 @@
 //! Makes syncs of the WAL fail (D11), and checks its files.
 //!
-//! The checks here recover only the log, which is cheap enough to do in the middle of many writes.
+//! Most checks here recover only the log, which is cheap enough to do in the middle of many writes.
 
 use quorate_core::wal::{Files as _, Recovered, Wal};
 use quorate_core::{LogId, RecoveredState};
@@ -108,11 +108,17 @@ impl Auditor<'_> {
             }
         };
         volume.make_log_end_unreadable(draw);
-        // A member that refuses to start is replaced.
-        recover().map_or(Ok(()), |(mut wal, mut found)| {
-            wal.distrust(&mut found, self.nodes[node_index].tables.applied.index);
-            check_unreadable_tail(node_index, &image_of(&found), &image_of(&log))
-        })
+        match recover() {
+            // A member that refuses to start is replaced.
+            Err(_) => return Ok(()),
+            Ok((wal, found)) if wal.doubt().is_none() => {
+                return check_unreadable_tail(node_index, &image_of(&found), &image_of(&log));
+            }
+            Ok(_) => {}
+        }
+        self.storages
+            .start_twice(node_index, volume, draw)
+            .map(drop)
     }
 
     /// Checks that an idle member has synced its log (R10), and keeps no other file beside it (B3).

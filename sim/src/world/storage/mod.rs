@@ -4,6 +4,7 @@
 //! process crashes earlier, only some of the step's file operations happen.
 
 mod audit;
+mod doubt;
 mod faults;
 mod history;
 mod hits;
@@ -49,6 +50,7 @@ use crate::world::event_loop::context::Context;
 use crate::world::member::nodes::Nodes;
 use faults::{Damage, FileFault};
 
+pub(super) use doubt::image_of;
 pub(super) use history::Evaluated;
 pub(crate) use jobs::StorageEvent;
 pub(super) use jobs::lookup;
@@ -81,6 +83,8 @@ pub(super) struct Storage {
     evictable_through: V2Index,
     /// The v2 index at which it last started with lost values in its open slice.
     lost_through: V2Index,
+    /// Whether it has ever started on a corrupt log.
+    pub(super) had_corrupt_log: bool,
     fault: Option<FileFault>,
     /// A copy of the volume, for a later rollback (P8).
     older_copy: Option<(SimFileSystem, Vec<Damage>)>,
@@ -168,6 +172,7 @@ impl Storages {
                 hits: hits::Hits::default(),
                 evictable_through: V2Index::ZERO,
                 lost_through: V2Index::ZERO,
+                had_corrupt_log: false,
                 fault: None,
                 older_copy: None,
                 recovered: None,
@@ -303,6 +308,7 @@ impl Storages {
         }
         let (storage, node) = (&mut self[node_index], &mut nodes[node_index]);
         storage.recovered = Some(files);
+        storage.had_corrupt_log |= node.impaired;
         check_repair_is_due(node_index, node, &state)?;
         node.tables.applied = state.store.applied();
         node.tables.slices = state.store.slices().map(|slice| slice.id).collect();

@@ -2,8 +2,9 @@
 //!
 //! * **F1.** It evicts history only until its log's headroom, the checkpoint and a compaction fit.
 //!   F5 checks that the oldest goes first.
-//! * **F2.** It is under pressure while its disk is full, and not while the headroom and the
-//!   checkpoint fit. It holds all of its reserve or none.
+//! * **F2.** It is under pressure while its disk is full, or lacks the headroom even without history
+//!   and old values. It is not while the headroom and the checkpoint fit. It holds all of its
+//!   reserve or none.
 //! * **A3.** It gives up only the history that it had while its own disk was short or corrupt, or
 //!   that a snapshot has left out.
 
@@ -20,6 +21,7 @@ use quorate_storage::shared::{CheckpointMail, Report};
 
 use super::{RESERVE_BYTES, Storage};
 use crate::check::{Verdict, ensure};
+use crate::env::file_system::FileKind;
 use crate::world::observers::power_cuts::Auditor;
 
 /// The state before a step of the checkpoint worker.
@@ -31,6 +33,8 @@ pub(super) struct Space {
     checkpoint_bytes: u64,
     /// The last v2 index of each slice on disk, and a lower bound on what its eviction frees.
     slices: Vec<(V2Index, u64)>,
+    /// The most space that it can expect to free, if it has no history left.
+    garbage_bytes: Option<u64>,
 }
 
 impl Storage {
@@ -47,7 +51,7 @@ impl Storage {
 
     pub(super) fn measure_space(&self, store: &Store) -> Space {
         let running = self.running();
-        self.files.take_least_reported();
+        self.files.take_reported();
         let mut space = Space {
             evicted_bytes: running.metrics.files.evicted_bytes.get(),
             is_full: running.shared.is_full.load(Ordering::Relaxed),
@@ -58,12 +62,23 @@ impl Storage {
             return space;
         }
         space.slices = store.slices().filter_map(|it| self.freed_by(it)).collect();
+        space.garbage_bytes = self.garbage_bytes_max();
         for mail in &running.checkpoint_mail {
             if let CheckpointMail::Write(changes) = mail {
                 space.checkpoint_bytes = checkpoint_bytes_max(changes, &running.space);
             }
         }
         space
+    }
+
+    fn garbage_bytes_max(&self) -> Option<u64> {
+        let bytes = |kind| {
+            (self.files.contents(kind).iter())
+                .map(|(_, it)| it.len() as u64)
+                .sum()
+        };
+        let has_history = bytes(FileKind::History) > 0 || !self.hits().slices.is_empty();
+        (!has_history && self.damage.is_empty()).then(|| bytes(FileKind::Values))
     }
 
     fn freed_by(&self, info: &SliceInfo) -> Option<(V2Index, u64)> {
@@ -80,7 +95,7 @@ impl Storage {
 fn checkpoint_bytes_max(changes: &Changes, limits: &SpaceLimits) -> u64 {
     let rows: usize = changes
         .encode()
-        .filter_map(|(_, row)| Some(row?.len()))
+        .map(|(key, row)| key.len() + row.map_or(0, |it| it.len()))
         .sum();
     let slices: u64 = changes.closed.iter().map(|it| it.info.bytes).sum();
     rows as u64 + changes.len() as u64 * limits.row_overhead_bytes + slices
@@ -105,7 +120,7 @@ impl Auditor<'_> {
         let storage = &self.storages[node_index];
         let (files, running) = (&storage.files, storage.running());
         // A member without a directory measures nothing.
-        let Some(available) = files.take_least_reported() else {
+        let Some((available, most_available)) = files.take_reported() else {
             return Ok(());
         };
         let reserve = if before.is_full { RESERVE_BYTES } else { 0 };
@@ -137,11 +152,17 @@ impl Auditor<'_> {
             })?;
         }
         let (has_pressure, is_full) = (metrics.pressure.get() > 0, before.is_full);
-        let is_right = has_pressure == is_full || has_pressure && available < needed;
+        let garbage = (before.garbage_bytes.filter(|_| !has_evicted))
+            .and_then(|bytes| Some(bytes.max(storage.garbage_bytes_max()?)));
+        let is_short = garbage.is_some_and(|bytes| most_available + bytes < headroom);
+        let is_right = match has_pressure {
+            true => is_full || available < needed,
+            false => !is_full && !is_short,
+        };
         ensure(is_right, "F2", &[node_index], || {
             format!(
                 "n{node_index} reports pressure={has_pressure} with full={is_full} and \
-                 {available} free bytes, of which it needs at most {needed}"
+                 {available} free bytes, of which it needs between {headroom} and {needed}"
             )
         })
     }

@@ -73,7 +73,8 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
     ensure(!drill.has_burst(), "B15", &[], || {
         let queued = Vec::from_iter(drill.clients.iter().map(|it| it.queued.len()));
         format!("a burst does not end; its clients have {queued:?} calls left to start")
-    })
+    })?;
+    drill.check_released()
 }
 
 impl Drill {
@@ -83,6 +84,18 @@ impl Drill {
         self.clients.iter().any(|it| !it.queued.is_empty())
             || connections.any(|it| !it.backlog.is_empty())
             || self.streams.values().any(is_in_burst)
+    }
+
+    /// After the burst, every connection has the usual window again.
+    fn check_released(&mut self) -> Verdict {
+        for connection in self.clients.iter().flat_map(|it| &it.connection) {
+            let allowance = self.admission.allowance(connection.account, false);
+            let is_usual = allowance.stream_bytes == self.admission.stream_window();
+            ensure(is_usual, "B15", &[], || {
+                format!("after a burst, a client has {allowance:?}")
+            })?;
+        }
+        Ok(())
     }
 
     fn tick(&mut self, is_paused: bool) -> Verdict {

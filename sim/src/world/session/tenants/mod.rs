@@ -1,6 +1,6 @@
 //! The *tenants*: clients that meet every limit of a member's server (K11). A call gets its memory
-//! from the client budget, waits for its rates, reserves its quotas, and then takes the path of all
-//! other requests. Meanwhile, an operator keeps changing the rules.
+//! from the client budget, waits for its rates, reserves its quotas, waits in the write window, and
+//! then takes the path of all other requests. Meanwhile, an operator keeps changing the rules.
 //!
 //! Most calls end before they reach the replica, as a read or a refused write does, because a
 //! replicated write costs a hundred times as much to simulate.
@@ -9,6 +9,7 @@ mod crowd;
 mod memory;
 mod quotas;
 mod rates;
+mod window;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,11 +24,13 @@ use crate::check::session::Submission;
 use crate::check::{Verdict, Violation};
 use crate::faults::id::FaultId;
 use crate::make::command;
+use crate::marks::CoverageMark;
 use crate::rng::Draw;
 use crate::workload::tenants::{TenantCall, rule_edit};
 use crowd::Budget;
 use quotas::Reservations;
 use rates::Limiter;
+use window::Window;
 
 const TICK: Duration = Duration::from_millis(100);
 
@@ -38,6 +41,8 @@ pub(super) struct Server {
     budget: Budget,
     limiter: Limiter,
     reservations: Reservations,
+    window: Window,
+    has_canceled_waiter: bool,
     calls: BTreeMap<usize, TenantCall>,
     submitted: BTreeMap<u64, usize>,
     /// The calls that end at the next tick, with the replica's result if they had one.
@@ -53,7 +58,12 @@ impl Server {
     fn tick(&mut self, now: Instant, store: &Store, draw: &mut Draw) -> Verdict {
         let older = std::mem::replace(&mut self.link.auth, Arc::clone(store.auth()));
         self.limiter.configure(now, store.auth(), &older)?;
+        if let Some(tenant) = self.window.pick_waiter(draw) {
+            self.has_canceled_waiter = true;
+            self.ending.push((tenant, None));
+        }
         for (tenant, result) in std::mem::take(&mut self.ending) {
+            self.window.release(tenant)?;
             self.budget.respond(tenant);
             self.reservations.release(tenant, result.as_ref())?;
             self.limiter.on_response(now, tenant, draw.skewed(300))?;
@@ -66,18 +76,30 @@ impl Server {
             verdicts.extend(verdict.map(|it| (tenant, it)));
             self.calls.insert(tenant, call);
         }
+        let mut passed = self.window.grant()?;
         for (tenant, is_admitted) in verdicts {
             let write = self.calls.remove(&tenant).and_then(TenantCall::into_write);
             let write = match write.filter(|_| is_admitted) {
                 Some(write) => self.reservations.reserve(store, tenant, write)?,
                 None => None,
             };
-            match write.filter(|_| draw.one_in(4)) {
-                Some(write) => {
-                    let operation = self.submit(write);
-                    self.submitted.insert(operation, tenant);
-                }
-                None => self.ending.push((tenant, None)),
+            let Some(write) = write else {
+                self.ending.push((tenant, None));
+                continue;
+            };
+            passed.extend(
+                self.window
+                    .enter(store, tenant, write)?
+                    .map(|it| (tenant, it)),
+            );
+            passed.extend(self.window.grant()?);
+        }
+        for (tenant, write) in passed {
+            if draw.one_in(4) {
+                let operation = self.submit(write);
+                self.submitted.insert(operation, tenant);
+            } else {
+                self.ending.push((tenant, None));
             }
         }
         if draw.one_in(if older.rules().len() < 3 { 8 } else { 60 })
@@ -116,6 +138,8 @@ impl Tasks<'_> {
                 budget: Budget::new(now, draw),
                 limiter: Limiter::new(draw),
                 reservations: Reservations::default(),
+                window: Window::new(draw),
+                has_canceled_waiter: false,
                 calls: BTreeMap::new(),
                 submitted: BTreeMap::new(),
                 ending: Vec::new(),
@@ -124,6 +148,10 @@ impl Tasks<'_> {
         }
         let server = (self.sessions.servers.get_mut(&node_index)).expect("it was just started");
         let verdict = server.tick(now, self.nodes.replica(node_index).store(), draw);
+        (self.checks).cover_if(
+            server.has_canceled_waiter,
+            CoverageMark::WaitingWriteCanceled,
+        );
         // The drill shares nothing with the members, so a few of them in a run are enough.
         if is_first && self.checks.is_enabled() {
             bursts::run(draw)?;
