@@ -40,7 +40,6 @@ release_server_gates=(
     console
     v3_clients
     client_trouble
-    kubernetes_migration
     kubernetes_runbook
     follow
     permissions
@@ -77,6 +76,7 @@ release_exclusive_gates=(
     upgrade_from_{9cb0e16a,5c324b6d,31e47ec0,b0e18c17,0c427947,db3e498}
     instructions
     greedy
+    kubernetes_migration
     "${machine_gates[@]}"
     install
 )

@@ -291,9 +291,12 @@ gate_kubernetes_migration() {
     need_etcd_3_5
     need_kube_apiserver
     need_server
+    need_optimized quorate quoratectl
     isolate
     timeout 600 "$interop/kubernetes/migration.py" "$quorate" --short
-    timeout 600 "$interop/move/run" "$quorate" "$(command -v etcd)" \
+    # These cases judge whether a call outlasts its deadline, under a load that saturates a debug
+    # build or a busy machine.
+    timeout 600 "$interop/move/run" "$optimized/quorate" "$(command -v etcd)" \
         --only ten_switches_fail_no_call many_watch_streams_delay_no_call_or_keepalive
 }
 
