@@ -156,6 +156,11 @@ impl Failover {
         self.crashes += 1;
         let mut followers = cluster.roster.voters();
         followers.retain(|&it| it != leader);
+        // A true hint is the end of a connection, so no heartbeat follows it and calls it off.
+        let ended = cluster.ctx.now + Duration::from_nanos(1);
+        for &follower in &followers {
+            cluster.network_mut().reset(ended, leader, follower);
+        }
         self.hint(cluster, leader, &followers, draw);
         Ok(Phase::Crashed(leader))
     }
