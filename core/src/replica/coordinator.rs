@@ -42,6 +42,16 @@ struct Queued {
     checking_since: Option<Instant>,
 }
 
+impl Queued {
+    /// A demotion makes a learner permanent, even if its automatic promotion already waits.
+    fn is_wanted(&self, latest: &Membership) -> bool {
+        let (None, MembershipChange::Promote { id }) = (self.origin, &self.change) else {
+            return true;
+        };
+        latest.members().get(id).is_some_and(|it| it.auto_promote)
+    }
+}
+
 impl Coordinator {
     fn enter_term(&mut self, term: Term) {
         if self.term != term {
@@ -141,9 +151,10 @@ impl Replica {
         }
         self.coordinator.enter_term(self.raft.hard_state().term);
         let timeout = self.config.election_timeout;
-        self.coordinator
-            .queue
-            .retain(|queued| now.since(queued.received) < timeout * ABANDONED_TIMEOUTS);
+        let latest = self.raft.membership();
+        self.coordinator.queue.retain(|queued| {
+            now.since(queued.received) < timeout * ABANDONED_TIMEOUTS && queued.is_wanted(latest)
+        });
         if let Some(id) = self.learner_to_promote(now) {
             let queue_max = self.policy.thresholds.member_queue_max;
             self.coordinator
