@@ -92,8 +92,8 @@ pub(crate) fn setup(draw: &mut Draw) -> Vec<AuthEdit> {
     edits
 }
 
-/// The edit of an etcdctl command. It creates users and roles empty, and extends them afterwards, so
-/// nothing would replace what a deleted one of that name has left behind.
+/// The edit of an etcdctl command. It creates users and roles empty, and extends them afterwards,
+/// so nothing would replace what a deleted one of that name has left behind.
 fn etcdctl_edit(auth: &Auth, draw: &mut Draw) -> Vec<AuthEdit> {
     if let Some(name) = ROLES.iter().find(|it| !auth.roles().contains_key(**it)) {
         return vec![AuthEdit::Role((*name).to_owned(), Some(Role::default()))];

@@ -2,9 +2,9 @@
 //!
 //! * **F1.** It evicts history only until its log's headroom, the checkpoint and a compaction fit.
 //!   F5 checks that the oldest goes first.
-//! * **F2.** It is under pressure while its disk is full, or lacks the headroom even without history
-//!   and old values. It is not while the headroom and the checkpoint fit. It holds all of its
-//!   reserve or none.
+//! * **F2.** It is under pressure while its disk is full, or lacks the headroom even without
+//!   history and old values. It is not while the headroom and the checkpoint fit. It holds all of
+//!   its reserve or none.
 //! * **A3.** It gives up only the history that it had while its own disk was short or corrupt, or
 //!   that a snapshot has left out.
 
