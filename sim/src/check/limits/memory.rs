@@ -55,9 +55,9 @@ impl Sizes {
 }
 
 impl Checks {
-    /// The sizes that are in force. The first call after a start or a snapshot determines them.
-    pub(in crate::check) fn sizes(&mut self, node_index: usize, replica: &Replica) -> Sizes {
+    /// The sizes that are in force. A member that has not taken a step has none recorded yet.
+    pub(in crate::check) fn sizes(&self, node_index: usize, replica: &Replica) -> Sizes {
         let first = || Sizes::new(&self.config, replica.policy(), replica.store());
-        *self.records[node_index].sizes.get_or_insert_with(first)
+        self.records[node_index].sizes.unwrap_or_else(first)
     }
 }
