@@ -2,7 +2,7 @@
 # Each runbook_url is relative to the repository, and `check` names the check of `quoratectl doctor`
 # that reports the same state.
 #
-# Generated from server/src/admin/findings/signals/table.rs.
+# Generated from server/health/src/findings/signals/table.rs.
 groups:
   - name: quorate
     rules:

@@ -19,9 +19,10 @@
 //! | `usage` | Counts by prefix and client, for `du` and `top` |
 //! | [`config`], [`net`] | Flags; sockets and DNS |
 //!
-//! The protobuf messages, the client and the backup formats are in internal crates. The default
-//! feature `ctl` adds the program `quoratectl`, with the load generator, S3, age and zstd. A
-//! program that embeds the server can set `default-features = false`.
+//! The protobuf messages, the client, the backup formats, the parsing of flags and the health
+//! findings are in internal crates. The default feature `ctl` adds the program `quoratectl`, with
+//! the load generator, S3, age and zstd. A program that embeds the server can set
+//! `default-features = false`.
 //!
 //! # Terms
 //!
@@ -110,5 +111,3 @@ pub use compat::*;
 #[cfg(runbooks_in_main)]
 #[doc(hidden)]
 pub use console::set_runbooks;
-#[doc(hidden)]
-pub use statefulset::rollout;

@@ -11,8 +11,10 @@ use quorate_core::RequestError;
 use quorate_core::start::{Action, Decision};
 use quorate_core::store::{Command, Operation, Publish};
 use quorate_runtime::{Fatal, Node, PeerTls, Running, StartError, View};
+pub use quorate_util::files::raise_limit as raise_files;
+use quorate_util::task::{spawn, spawn_blocking};
 use tokio::sync::{oneshot, watch};
-use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
+use tokio::task::{JoinHandle, JoinSet};
 use tracing::{debug, info, warn};
 
 use crate::admin::events;
@@ -226,7 +228,7 @@ impl Server {
         }
         router.set_starting_member(node.clone());
 
-        tokio::spawn(events::record_cluster(node.clone(), Arc::clone(&run.log)));
+        spawn(events::record_cluster(node.clone(), Arc::clone(&run.log)));
         let ready = spawn_startup_tasks(&node, &settings);
         tokio::select! {
             // Even without a leader, the member can serve local reads and its status.
@@ -399,7 +401,7 @@ impl Serving {
         }
         let metrics = probes.serve(metrics, router, Arc::clone(&tls), stopped.clone(), GRACE);
         let for_peers = Arc::clone(&peer_tls);
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             // The probe thread runs for as long as this task holds it.
             let _probes = probes;
             let stopping = stopped.clone();
@@ -570,11 +572,11 @@ impl From<Refusal> for ServeError {
 /// The returned future completes when clients need not wait for these tasks any longer.
 fn spawn_startup_tasks(node: &Node, settings: &Settings) -> impl Future<Output = ()> + use<> {
     let (may_serve, announced) = oneshot::channel();
-    tokio::spawn(crate::peer_probe::run(node.clone()));
+    spawn(crate::peer_probe::run(node.clone()));
     let (checked, first_check) = oneshot::channel();
     let announcing = announce(node.clone(), settings.clone(), may_serve);
     let hash_check = settings.hash_check;
-    tokio::spawn(check_hashes(node.clone(), announcing, hash_check, checked));
+    spawn(check_hashes(node.clone(), announcing, hash_check, checked));
     async move {
         // `announce` ends this wait by sending, or by returning, which drops the sender.
         let _ = announced.await;
@@ -710,27 +712,6 @@ pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
         );
     }
     Ok(available.min(wanted))
-}
-
-/// Raises the soft limit on open files to the hard limit, and returns the limit in effect.
-#[must_use]
-pub fn raise_files() -> usize {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-    const MACOS_OPEN_MAX: u64 = 10_240;
-    let limit = getrlimit(Resource::Nofile);
-    // macOS has no hard limit by default, but may refuse a soft limit above its `OPEN_MAX`.
-    let needs_fallback =
-        cfg!(target_os = "macos") && limit.current.is_some_and(|it| it < MACOS_OPEN_MAX);
-    let try_set = |current| setrlimit(Resource::Nofile, Rlimit { current, ..limit }).is_ok();
-    let in_effect = if try_set(limit.maximum) {
-        limit.maximum
-    } else if needs_fallback && try_set(Some(MACOS_OPEN_MAX)) {
-        Some(MACOS_OPEN_MAX)
-    } else {
-        limit.current
-    };
-    in_effect.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
 }
 
 fn connections(files: usize) -> Result<usize, ServeError> {

@@ -105,6 +105,7 @@ fn top_level_modules_have_no_import_cycles() {
     for package in [
         "server",
         "server/ctl",
+        "server/health",
         "server/load",
         "server/backup",
         "server/client",

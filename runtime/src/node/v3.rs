@@ -4,6 +4,7 @@
 //! builds the reply. A large evaluation runs on a blocking thread, once it has one of a few
 //! *slots*. It stops when its request is dropped or times out, so that its slot becomes free.
 
+use std::any::Any;
 use std::time::Duration;
 
 use quorate_core::store::v3::{Call, Error, Outcome, Reply};
@@ -22,6 +23,9 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The driver's response to a call.
 type Submitted = Result<(V3Header, Outcome), RequestError>;
+
+/// The result of work that ran in turn.
+type Output = Box<dyn Any + Send>;
 
 /// A successful v3 response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -167,14 +171,25 @@ impl Node {
     }
 }
 
-/// Runs `work` on a blocking thread once it has a slot. The slot is awaited in a task, because a
-/// caller that is no longer polled could be granted one, and never release it.
+/// Runs `work` on a blocking thread once it has a slot.
 pub(super) async fn run_in_turn<T: Send + 'static>(
     slots: &FairSemaphore,
     owner: Owner,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let (slots, mut task) = (slots.clone(), JoinSet::new());
+    let mut task = spawn_in_turn(slots.clone(), owner, Box::new(|| Box::new(work())));
+    let result = task.join_next().await?.ok()??;
+    result.downcast().ok().map(|it| *it)
+}
+
+/// The slot is awaited in a task, because a caller that is no longer polled could be granted one,
+/// and never release it. The work is boxed, so that tokio's tasks are compiled only once.
+fn spawn_in_turn(
+    slots: FairSemaphore,
+    owner: Owner,
+    work: Box<dyn FnOnce() -> Output + Send>,
+) -> JoinSet<Option<Output>> {
+    let mut task = JoinSet::new();
     task.spawn(async move {
         let slot = slots.acquire(owner, 1).await;
         let work = move || {
@@ -183,5 +198,5 @@ pub(super) async fn run_in_turn<T: Send + 'static>(
         };
         spawn_blocking(work).await.ok()
     });
-    task.join_next().await?.ok()?
+    task
 }

@@ -11,6 +11,10 @@ mod dns_cache;
 pub mod files;
 mod log_throttle;
 pub mod random;
+pub mod sync;
+pub mod task;
+pub mod tcp;
+pub mod text;
 pub mod values;
 pub mod zones;
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use quorate_tls::{AnyServer, PemFile, Source, Verifier};
+use quorate_util::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
 use rustls::{ALL_VERSIONS, ClientConfig, SupportedProtocolVersion};
 
 use crate::dial::Dialer;
 use crate::http1::{self, Hosts, HttpClient, carrier as build_http_client};
-use crate::tcp::{KEEPALIVE, KEEPALIVE_RETRIES};
 
 /// The TLS files for connecting to members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

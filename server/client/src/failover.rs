@@ -13,6 +13,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use quorate_tls::Reloader;
 use quorate_util::LogThrottle;
+use quorate_util::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{debug, warn};
@@ -26,7 +27,6 @@ use crate::http3::Http3Client;
 use crate::outgoing::{Outgoing, is_probe};
 use crate::pin::{ClusterPin, FRESH_FOR, TwoClusters};
 use crate::request_ids::RequestIds;
-use crate::sync::lock;
 
 /// The default time for a member to begin its response, and the time after which a server error is
 /// returned rather than retried. A member without a leader responds after seven seconds.

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::{Either, Ready, ready};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, Either, Ready, ready};
 use futures_util::stream::{self, Stream};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Uri};
@@ -25,6 +26,7 @@ use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower_service::Service;
 
+use crate::codec::{Encoded, decode};
 use crate::connector::Trust;
 use crate::dial;
 use crate::headers;
@@ -204,9 +206,23 @@ impl GrpcClient {
         Req: Message + 'static,
         Resp: Message + Default + 'static,
     {
-        let (mut grpc, path) = (self.grpc.clone(), PathAndQuery::from_static(path));
-        let response = grpc.unary(self.request(request), path, ProstCodec::default());
-        Ok(response.await.map_err(explain)?.into_inner())
+        decode(
+            self.unary_encoded(path, request.encode_to_vec().into())
+                .await?,
+        )
+    }
+
+    /// Takes and returns encoded messages, and is boxed, so that it is compiled only once.
+    pub(crate) fn unary_encoded(
+        &self,
+        path: &'static str,
+        request: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+        let (mut grpc, request) = (self.grpc.clone(), self.request(request));
+        Box::pin(async move {
+            let response = grpc.unary(request, PathAndQuery::from_static(path), Encoded);
+            Ok(response.await.map_err(explain)?.into_inner())
+        })
     }
 
     /// Calls a streaming method.

@@ -6,6 +6,9 @@ use http::HeaderName;
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 /// The store's v2 index.
 pub const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
+/// How stale a local read may be, in milliseconds: the time since this member last heard from its
+/// leader or, as the leader, from a quorum.
+pub const AGE_MS: HeaderName = HeaderName::from_static("x-quorate-age-ms");
 /// A client's ID for a write. A retry with the same ID gets the first attempt's response.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// A request ID for senders of many writes, such as a proxy: `SESSION:SEQUENCE:ACKED`, in decimal.

@@ -18,6 +18,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt as _, Full};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Endpoint};
+use quorate_util::sync::lock;
 use quorate_util::zones::{bare_host, resolvable};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
@@ -25,7 +26,6 @@ use tokio::time::timeout;
 use crate::attempt::{AttemptError, ResponseBody};
 use crate::dial::socket_path;
 use crate::quic::{WINDOW_BYTES, transport_config, varint};
-use crate::sync::lock;
 
 /// How long dropping the client waits for its last packets to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
-use crate::sync::lock;
+use quorate_util::sync::lock;
 
 /// After a longer pause, such as a prompt, another cluster may have taken an endpoint's address.
 pub(crate) const FRESH_FOR: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use http::HeaderValue;
 use quorate_util::random;
 
-use crate::sync::lock;
+use quorate_util::sync::lock;
 
 #[derive(Debug)]
 pub(super) struct RequestIds {

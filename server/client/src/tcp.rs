@@ -1,4 +1,4 @@
-//! Outgoing TCP connections, and the keepalive settings that listeners use too.
+//! Outgoing TCP connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,13 +7,6 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-
-/// The idle time before TCP keepalive probes, and their interval. A watch may be silent for days,
-/// so only probes detect a client that has lost power.
-pub const KEEPALIVE: Duration = Duration::from_secs(15);
-
-/// The number of unanswered probes after which the connection is dropped.
-pub const KEEPALIVE_RETRIES: u32 = 4;
 
 /// The delay between connection attempts to successive addresses (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);

@@ -25,7 +25,7 @@ impl AtomicFile {
         if destination.exists() && !destination.is_file() {
             return Err(in_file(destination)("not a regular file"));
         }
-        doubts::warn(quorate::config::doubts::path("the file", destination));
+        doubts::warn(quorate_config::doubts::path("the file", destination));
         // Replace the target of a symbolic link, not the link.
         let destination = destination
             .canonicalize()

@@ -227,7 +227,7 @@ pub(crate) async fn with_generator<T: Send + 'static>(
 ) -> Result<(T, Result<()>)> {
     let prefix = target.prefix.clone();
     // Each v2 client has its own connection.
-    let _limit = quorate::server::raise_files();
+    let _limit = quorate_util::files::raise_limit();
     let mut signals = Signals::new()?;
     let interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&interrupted);

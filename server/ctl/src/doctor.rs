@@ -5,14 +5,14 @@ use std::io;
 use clap::Args;
 use futures_util::future::{join, join_all};
 use http::StatusCode;
-use quorate::admin::findings::{
-    Advice, Archive, Finding, Fix, Lag, RestoreTest, Severity, Survey, Timeline, advertised_urls,
-    assess, notes, own_tls_files, tolerance,
-};
 use quorate_backup::archive::{self, Location, Point, Restored};
 use quorate_backup::feed::{APPLIED, CURRENT_AT, Mark, now_ms, parse_position, position_text};
 use quorate_client::parse_bytes;
 use quorate_core::raft::Payload;
+use quorate_health::findings::{
+    Advice, Archive, Finding, Fix, Lag, RestoreTest, Severity, Survey, Timeline, advertised_urls,
+    assess, notes, own_tls_files, tolerance,
+};
 use quorate_runtime::LogBatch;
 use serde_json::json;
 

@@ -1,9 +1,9 @@
-//! Warns of quoratectl's [doubtful settings](quorate::config::doubts).
+//! Warns of quoratectl's [doubtful settings](quorate_config::doubts).
 
 use std::env;
 
-use quorate::config::doubts::{closest, pattern};
 use quorate_client::parse_bool;
+use quorate_config::doubts::{closest, pattern};
 
 use crate::options::{VARIABLES, variable};
 use crate::output::{printable, warn_all};

@@ -9,9 +9,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, value_parser};
 use http_body_util::BodyExt as _;
-use quorate::usage::{Breakdown, Entry, Space, SpaceQuery, Tally};
 use quorate_client::ResponseBody;
 use quorate_core::store::backup::Record;
+use quorate_health::usage::{Breakdown, Entry, Space, SpaceQuery, Tally};
 use tokio::time::timeout;
 
 use crate::atomic_file::in_file;

@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 use std::{fmt, io};
 
-use quorate::telemetry::systemd;
 use quorate_client::v3::{CallError, ErrorKind};
 use quorate_client::{AttemptError, TlsFault};
+use quorate_config::systemd;
 use serde::Deserialize;
 use tracing::Level;
 

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{ArgGroup, Args, Subcommand};
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
-use quorate::usage::RuleUse;
+use quorate_health::usage::RuleUse;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, json};
 

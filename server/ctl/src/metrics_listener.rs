@@ -27,7 +27,7 @@ type Collect = Arc<dyn Fn() -> Registry + Send + Sync>;
 
 /// Serves until the process exits.
 pub(crate) fn start(address: SocketAddr, collect: Collect) -> Result<()> {
-    let listener = quorate::net::listen(address)
+    let listener = quorate_util::tcp::listen(address)
         .map_err(|it| Error::new(format!("cannot listen on {address}: {it}")))?;
     info!(address = %listener.local_addr()?, "serving metrics");
     tokio::spawn(serve(listener, collect));

@@ -12,13 +12,13 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Uri};
-use quorate::net::dns::Dns;
 use quorate_client::dial::uses_tls;
 use quorate_client::headers::CLUSTER_ID;
 use quorate_client::v3::{self, Login};
 use quorate_client::{
     ClusterPin, Failover, GrpcSettings, Outgoing, Trust, parse_bool, parse_duration,
 };
+use quorate_config::dns::Dns;
 use serde::Serialize;
 
 use crate::error::{Error, Result};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::{env, iter};
 
-use quorate::config::{ETCD_3_5_VERSION, ETCD_VERSION};
+use quorate_config::{ETCD_3_5_VERSION, ETCD_VERSION};
 
 use crate::error::{Error, Result};
 use crate::options::variable;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use clap::Args;
-use quorate::rollout::{Progress, Rollout as Updates};
+use quorate_client::kubernetes::rollout::{Progress, Rollout as Updates};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 

@@ -1,6 +1,6 @@
 //! `status`: one line per member, and how many of them the health checks find healthy.
 
-use quorate::admin::findings::{Finding, Severity, assess, tolerance};
+use quorate_health::findings::{Finding, Severity, assess, tolerance};
 use serde_json::json;
 
 use crate::client::Client;

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::{join, join_all};
 use http::StatusCode;
-use quorate::admin::findings::samples;
-pub(crate) use quorate::admin::findings::{Report, State, Survey};
-use quorate::admin::status::MemberStatus;
+use quorate_health::findings::samples;
+pub(crate) use quorate_health::findings::{Report, State, Survey};
+use quorate_health::status::MemberStatus;
 use serde::Deserialize;
 
 use crate::client::{Client, Member, MemberList, Request, Response};

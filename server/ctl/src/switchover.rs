@@ -8,8 +8,8 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use http::{Method, StatusCode};
-use quorate::admin::findings::assess;
-use quorate::admin::status::Roles;
+use quorate_health::findings::assess;
+use quorate_health::status::Roles;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

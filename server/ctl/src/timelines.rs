@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use http::Method;
-use quorate::admin::findings::Timeline;
 use quorate_backup::archive::writer::Status;
 use quorate_backup::archive::{self, Archive};
+use quorate_health::findings::Timeline;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::timeout;

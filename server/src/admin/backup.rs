@@ -13,8 +13,8 @@ use quorate_core::store::backup::INDEX_MAX;
 use quorate_core::store::{Command, Operation};
 use quorate_core::{RequestError, V2Index};
 use quorate_runtime::Node;
+use quorate_util::task::spawn_blocking;
 use serde::Deserialize;
-use tokio::task::spawn_blocking;
 
 use super::history::uncached;
 use super::unavailable;

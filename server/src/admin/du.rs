@@ -12,6 +12,7 @@ use quorate_core::session::{Need, Permit};
 use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{Rule, Snapshot, Value};
 use quorate_runtime::{Node, Owner, V3Error};
+use quorate_util::task::spawn;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -65,11 +66,9 @@ pub(crate) async fn serve(member: &Member, head: &Parts) -> Result<Reply, Failur
     let owner = owner::of_permit(&permit, Record::of(head).and_then(|it| it.client()));
     let overlaps = |it: &Value| it.starts_with(&query.prefix) || query.prefix.starts_with(it);
     let is_wanted = |it: &Rule| it.allowance.has_quota() && it.prefix().is_some_and(overlaps);
-    let mut space = Space {
-        quota_bytes: node.quota_bytes(),
-        limits: limits::visible(member, &permit, is_wanted).await,
-        ..Space::default()
-    };
+    let mut space = Space::default();
+    space.quota_bytes = node.quota_bytes();
+    space.limits = limits::visible(member, &permit, is_wanted).await;
     let is_root = permit.auth().permissions(permit.user()).is_root();
     let count = Count {
         node: node.clone(),
@@ -114,7 +113,7 @@ fn with_progress(
     let (sender, mut reply) = streaming::channel();
     let kind = HeaderValue::from_static("application/x-ndjson");
     reply.headers_mut().insert(CONTENT_TYPE, kind);
-    tokio::spawn(async move {
+    spawn(async move {
         let (mut document, mut reported) = (pin!(document), 0);
         let result = loop {
             tokio::select! {
@@ -212,10 +211,9 @@ impl Count {
                 });
             (scan, tally) = pass.await?;
         }
-        Ok(HistorySpace {
-            changes: tally.finish(),
-            is_estimate: scan.has_gap(),
-        })
+        let mut space = HistorySpace::default();
+        (space.changes, space.is_estimate) = (tally.finish(), scan.has_gap());
+        Ok(space)
     }
 }
 

@@ -7,14 +7,11 @@ mod collect;
 pub mod debug;
 pub(crate) mod du;
 pub(crate) mod events;
-#[doc(hidden)]
-pub mod findings;
 pub mod health;
 pub(crate) mod history;
 pub(crate) mod limits;
 pub mod metrics;
 mod own_health;
-mod public_status;
 pub mod purge;
 pub(crate) mod queries;
 pub(crate) mod rehearsal;
@@ -24,6 +21,8 @@ pub(crate) mod traffic;
 
 use http::request::Parts;
 use quorate_core::RequestError;
+#[doc(hidden)]
+pub use quorate_health::findings;
 
 use crate::admission::{Charge, ChargeKind, Record};
 use crate::http::reply::Failure;

@@ -10,13 +10,14 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quorate_core::membership::Membership;
 use quorate_core::{NodeId, RequestError};
+use quorate_health::status::public;
 use quorate_runtime::encode_metrics;
 use serde_json::{Value, json};
 
 use super::findings::{self, Finding, Report, State, Survey, assess, notes, tolerance};
 use super::health::{ReadCheck, failed_checks};
 use super::status::MemberStatus;
-use super::{limits, public_status, status, top};
+use super::{limits, status, top};
 use crate::http::reply::{self, Reply};
 use crate::member::Member;
 use crate::usage::RuleUse;
@@ -52,7 +53,7 @@ impl OwnSurvey {
         let mut status = status::describe(member, &view, &diagnostics, serves_v2).await;
         status.load = Some(top::for_doctor(member, is_root));
         if !is_root {
-            status = public_status::of(status);
+            status = public::of(status);
         }
         let mut own = Some(State::Running {
             status: Box::new(status),

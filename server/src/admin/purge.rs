@@ -9,12 +9,11 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_backup::json::whole_number;
 use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};
-use quorate_core::replica::PurgeStage;
 use quorate_core::store::Refusal;
 use quorate_core::store::v3::{Error, Request};
 use quorate_core::{NodeId, RequestError};
-use quorate_runtime::{Node, PurgeStatus, V3Error};
-use serde::{Deserialize, Serialize};
+pub use quorate_health::status::PurgeProgress;
+use quorate_runtime::{Node, V3Error};
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -23,41 +22,6 @@ use crate::auth::moving::refuse_during_move;
 use crate::http::body_reader::ByteBody;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
-
-/// A purge, and one member's progress with it.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
-pub struct PurgeProgress {
-    /// The revision through which history was removed, in decimal.
-    pub revision: String,
-    /// The log index of the purge.
-    pub index: u64,
-    /// `log`, `memory`, `tables` or `done`.
-    pub stage: String,
-    /// The error that keeps the member from finishing. The member retries by itself.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
-}
-
-impl PurgeProgress {
-    pub(crate) fn of(status: &PurgeStatus) -> Self {
-        let (stage, error) = match status.stage {
-            PurgeStage::Log => ("log", None),
-            PurgeStage::DiskFull => ("log", Some("the disk is full".to_owned())),
-            PurgeStage::Memory => ("memory", None),
-            PurgeStage::Tables => ("tables", status.error.clone()),
-            PurgeStage::Done => ("done", None),
-            _ => ("unknown", None),
-        };
-        Self {
-            revision: status.purge.revision.to_string(),
-            index: status.purge.index.0,
-            stage: stage.to_owned(),
-            error,
-        }
-    }
-}
 
 pub(crate) async fn serve(
     member: &Member,

@@ -9,8 +9,8 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_core::session::{Need, Permit};
 use quorate_runtime::{Node, Owner};
+use quorate_util::task::spawn_blocking;
 use serde_json::{Value, json};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::collect::{self, Query, Reader};

@@ -5,7 +5,7 @@
 use std::future::pending;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -265,6 +265,11 @@ impl Budget {
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut Core) -> T) -> T {
         let mut core = lock(&self.core);
         let result = change(&mut core);
+        self.follow_up(core);
+        result
+    }
+
+    fn follow_up(&self, mut core: MutexGuard<'_, Core>) {
         let outputs = core.is_strained().then(|| core.poll(self.now()));
         self.metrics.used.set(core.used() as i64);
         self.is_plentiful
@@ -284,7 +289,6 @@ impl Budget {
                 }
             }
         }
-        result
     }
 
     pub(super) fn report(

@@ -66,8 +66,14 @@ impl<T: Send + 'static> DerefMut for Bulky<T> {
 
 impl<T: Send + 'static> Drop for Bulky<T> {
     fn drop(&mut self) {
-        if let (Some(value), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
-            runtime.spawn_blocking(move || drop(value));
+        if let Some(value) = self.0.take() {
+            drop_elsewhere(Box::new(value));
         }
+    }
+}
+
+fn drop_elsewhere(value: Box<dyn Send>) {
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn_blocking(move || drop(value));
     }
 }

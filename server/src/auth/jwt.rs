@@ -17,11 +17,11 @@ use quorate_backup::feed::now_ms;
 use quorate_core::session::Identity;
 use quorate_core::store::Auth;
 use quorate_runtime::{LogThrottle, Node};
+use quorate_util::task::spawn_blocking;
 use ring::{digest, hmac};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use super::token;

@@ -22,7 +22,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, mem};
@@ -31,6 +30,7 @@ use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use bcrypt::HashParts;
+use quorate_backup::etcd::BCRYPT_COSTS;
 use quorate_util::random;
 use ring::hmac;
 use tokio::sync::OwnedMutexGuard;
@@ -51,10 +51,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After a wrong password, its queue pauses for this multiple of the time that the check took.
 const PENALTY_FACTOR: u32 = 9;
-
-/// The accepted costs (log2 of the rounds) of imported bcrypt hashes. Higher ones are too slow.
-#[doc(hidden)]
-pub const BCRYPT_COSTS: RangeInclusive<u32> = 4..=12;
 
 /// The most memory, in KiB, and the most passes that an imported Argon2 hash may use.
 const ARGON2_MAX: (u32, u32) = (64 << 10, 4);

@@ -7,7 +7,7 @@ mod v3;
 
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
+use quorate_util::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::info;
 

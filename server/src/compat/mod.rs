@@ -8,6 +8,8 @@ pub(crate) mod backend;
 pub use quorate_backup as backup;
 #[doc(hidden)]
 pub use quorate_client as client;
+#[doc(hidden)]
+pub use quorate_client::kubernetes::rollout;
 #[cfg(feature = "ctl")]
 #[doc(hidden)]
 pub use quorate_load as load;

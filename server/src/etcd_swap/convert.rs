@@ -13,6 +13,7 @@ use quorate_backup::etcd::{self, CONVERTED, DataDir, ReadOptions};
 use quorate_backup::format::{self, Reader, hex};
 use quorate_core::store::backup::Record;
 use quorate_runtime::{DirectoryState, RestoreOptions};
+use quorate_util::task::spawn_blocking;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
@@ -123,7 +124,7 @@ impl Converter {
     ) -> Result<T, String> {
         let directory = Arc::clone(&self.0);
         let work = move || work(&directory).map_err(|error| error.to_string());
-        let outcome = tokio::task::spawn_blocking(work).await;
+        let outcome = spawn_blocking(work).await;
         outcome.unwrap_or_else(|error| Err(error.to_string()))
     }
 }

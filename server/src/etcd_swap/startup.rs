@@ -12,6 +12,7 @@ use quorate_backup::etcd::{self, CONVERTED};
 use quorate_core::start::{Conversion, EtcdData, EtcdDirectory};
 use quorate_runtime::DirectoryState;
 use quorate_util::files;
+use quorate_util::task::spawn_blocking;
 use tracing::warn;
 
 use super::convert::{self, TRANSACTION};
@@ -266,7 +267,7 @@ impl PendingReceipt {
             return;
         };
         let path = directory.join(RECEIPT);
-        let storing = tokio::task::spawn_blocking(move || {
+        let storing = spawn_blocking(move || {
             Receipt::store(&directory, RECEIPT, self.etcd_data)?;
             let provisional = directory.join(CONVERTED).join(PROVISIONAL_RECEIPT);
             convert::ignore_missing(fs::remove_file(provisional))

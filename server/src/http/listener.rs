@@ -11,6 +11,7 @@ use std::{fmt, io};
 use http::HeaderValue;
 use quinn::Endpoint;
 use quorate_runtime::LogThrottle;
+use quorate_util::task::spawn;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
@@ -235,10 +236,10 @@ impl Listeners {
                 stop: stop.clone(),
             };
             if let Some(endpoint) = endpoint {
-                tokio::spawn(http3::serve(endpoint, service.clone(), Arc::clone(&budget)));
+                spawn(http3::serve(endpoint, service.clone(), Arc::clone(&budget)));
             }
             let accepting = accept(bound.listener, service, Arc::clone(&budget));
-            tasks.push(tokio::spawn(accepting));
+            tasks.push(spawn(accepting));
         }
         for task in tasks {
             // The panic hook has already reported any panic.

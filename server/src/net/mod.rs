@@ -1,11 +1,10 @@
 //! Sockets and DNS.
 
-pub mod dns;
-pub(crate) mod json_client;
 pub(crate) mod socket;
 pub(crate) mod standby;
-pub(crate) mod tcp;
 
-/// For quoratectl; not a stable interface.
+pub use quorate_config::dns;
+pub(crate) use quorate_util::tcp;
+/// Not a stable interface.
 #[doc(hidden)]
-pub use tcp::listen;
+pub use quorate_util::tcp::listen;

@@ -13,6 +13,7 @@ use http::uri::PathAndQuery;
 use http::{Method, StatusCode};
 use quorate_client::{Outgoing, ResumingWatch, WatchUpdate, etcd_index};
 use quorate_core::store::Path;
+use quorate_util::task::spawn;
 
 use super::Proxy;
 use super::shared_watch::{BufferedBytes, Channel};
@@ -148,7 +149,7 @@ impl Proxy {
                         proxy: Arc::clone(self),
                         channel: Arc::clone(&channel),
                     };
-                    tokio::spawn(async move {
+                    spawn(async move {
                         tokio::select! {
                             () = upstream_watch.run() => {}
                             () = upstream_watch.channel.end_when_idle() => {}

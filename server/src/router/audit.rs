@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use http::request::Parts;
 use http::{Method, StatusCode};
+use quorate_util::text::shorten;
 use serde_json::{Value, json};
 
 use crate::admission::Record;
@@ -12,7 +13,7 @@ use crate::auth::caller::certificate_name;
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
-use crate::telemetry::security::{Details, Event, Kind, Outcome, SecurityLog, Stalled, shorten};
+use crate::telemetry::security::{Details, Event, Kind, Outcome, SecurityLog, Stalled};
 use crate::v2::error::{Code, Error};
 use crate::v2::{keys, path};
 

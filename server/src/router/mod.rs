@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, StatusCode, header};
 use quorate_runtime::Node;
+use quorate_util::task::spawn;
 use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 use tokio::time::{timeout, timeout_at};
@@ -202,9 +203,9 @@ impl Router {
         self.budget.enable_backstop(Some(member.node.clone()));
         self.budget
             .count_in(Arc::clone(&member.monitoring.activity));
-        tokio::spawn(top::sample(Arc::clone(&member), self.budget()));
-        tokio::spawn(metrics::sample(Arc::clone(&member)));
-        tokio::spawn(rehearsal::run(
+        spawn(top::sample(Arc::clone(&member), self.budget()));
+        spawn(metrics::sample(Arc::clone(&member)));
+        spawn(rehearsal::run(
             Arc::clone(&member),
             self.budget(),
             settings.clone(),

@@ -7,8 +7,6 @@
 //! A pod with an initialized data directory starts without contacting Kubernetes or other pods.
 
 mod plan;
-mod requests;
-pub mod rollout;
 mod volume;
 
 use std::collections::BTreeMap;
@@ -19,33 +17,30 @@ use std::{fmt, io};
 
 use futures_util::future::join_all;
 use http::StatusCode;
+use quorate_client::json_client::JsonClient;
+use quorate_client::kubernetes::{Kubernetes, POLL_INTERVAL, REPLICAS_MAX};
 use quorate_core::NodeId;
 use quorate_core::membership::{Membership, MembershipChange};
 use quorate_runtime::{LogThrottle, Node, Running, StartError};
+use quorate_util::task::spawn;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::config::{Cluster, Settings, StatefulSet};
 use crate::http::reply::{self, Reply};
-use crate::net::json_client::JsonClient;
 use crate::sync::{lock, stopping};
 use plan::{Change, Members, Next, Pods, State};
-use requests::Kubernetes;
 use volume::Volume;
 
 pub(crate) const REPORT_PATH: &str = "/pod";
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 const SCALE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After a scale-down, how long a surplus pod keeps voting while it waits for its removal.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The largest cluster that core accepts.
-const REPLICAS_MAX: u32 = 64;
 
 #[derive(Serialize, Deserialize)]
 struct Report {
@@ -184,7 +179,7 @@ impl Pod {
             self.node.get_or_init(|| node.clone()).clone(),
         );
         let mut leader = node.leader_changes();
-        tokio::spawn(async move {
+        spawn(async move {
             if let Err(error) = pod.volume.delete_retired().await {
                 warn!("{error}");
             }

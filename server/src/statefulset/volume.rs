@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_runtime::{DirectoryState, StartError, disk_id};
 use quorate_util::files;
-use tokio::task::spawn_blocking;
+use quorate_util::task::spawn_blocking;
 
 use super::plan::{Members, State};
 

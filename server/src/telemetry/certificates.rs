@@ -6,44 +6,12 @@ use std::path::{Path, PathBuf};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
+use quorate_health::status::Validity;
 use quorate_runtime::Node;
 use quorate_runtime::tls::PemFile;
-use serde::{Deserialize, Serialize};
-use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
 use crate::config::{ClientTls, Settings};
-
-const WARNING_SECONDS_MAX: u64 = 30 * 24 * 3600;
-
-/// A short-lived certificate is due in the last fifth of its life, as in the alerts. Tools such as
-/// cert-manager renew one when a third is left.
-const WARNING_DIVISOR: u64 = 5;
-
-/// A certificate's period of validity, in seconds. Ordered by its end.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Validity {
-    /// A Unix time.
-    pub(crate) expiry: u64,
-    pub(crate) lifetime: u64,
-}
-
-impl Validity {
-    pub(super) fn of(certificate: &X509Certificate<'_>) -> Self {
-        let dates = certificate.validity();
-        let [start, expiry] =
-            [dates.not_before, dates.not_after].map(|it| it.timestamp().max(0).unsigned_abs());
-        let lifetime = expiry.saturating_sub(start);
-        Self { expiry, lifetime }
-    }
-
-    /// Whether the certificate should have been renewed by the Unix time `now`.
-    pub(crate) fn ends_soon(self, now: u64) -> bool {
-        let margin = WARNING_SECONDS_MAX.min(self.lifetime / WARNING_DIVISOR);
-        self.expiry < now.saturating_add(margin)
-    }
-}
 
 /// For each certificate file: its flag, its path, and the path of its key unless it is a CA bundle.
 /// The files are read at each scrape, because they can be replaced.

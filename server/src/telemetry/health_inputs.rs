@@ -12,18 +12,17 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_core::NodeId;
 use quorate_core::replica::Impairment;
+use quorate_health::status::{MemberTrust, Obstacle, StuckClient};
 use quorate_runtime::{BackupKind, Diagnostics, Node, PeerTls, View, forced_from};
 use quorate_storage::layout::WAL;
 use quorate_util::addresses::listens_at;
-use serde::{Deserialize, Serialize};
 use tracing::error;
 
+use super::counter_history::CounterHistory;
 use super::event_log::EventLog;
 use super::history_span::HistorySpan;
-use super::recent::CounterHistory;
-use super::stuck_clients::{StuckClient, StuckClients};
+use super::stuck_clients::StuckClients;
 use super::tls_record::TlsRecord;
-use super::trust::MemberTrust;
 use crate::config::{Listen, Settings};
 use crate::sync::lock;
 
@@ -64,35 +63,6 @@ pub(crate) struct HealthInputs {
     pub(crate) history_span: HistorySpan,
     /// The connected peers whose peer port accepts no TCP connection.
     pub(crate) tcp_blocked: Mutex<BTreeSet<NodeId>>,
-}
-
-/// Something that harms no open connection or file, but would stop a new one or a restart.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct Obstacle {
-    pub(crate) kind: ObstacleKind,
-    pub(crate) detail: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) enum ObstacleKind {
-    /// The member would not start.
-    Start,
-    Inodes,
-    ClientUrl,
-    /// It would not rejoin, unless the operator has planned that.
-    /// A later release's kinds count as this too.
-    #[serde(other)]
-    Change,
-}
-
-impl ObstacleKind {
-    pub(crate) fn with(self, detail: impl Into<String>) -> Obstacle {
-        Obstacle {
-            kind: self,
-            detail: detail.into(),
-        }
-    }
 }
 
 impl HealthInputs {

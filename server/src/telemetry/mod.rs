@@ -3,24 +3,24 @@
 mod audit_file;
 pub(crate) mod certificates;
 mod collection;
+pub(crate) mod counter_history;
 pub mod counters;
 pub(crate) mod event_log;
 pub(crate) mod health_inputs;
 mod history_span;
-mod log_file;
-mod log_queue;
-pub mod logging;
 pub(crate) mod monitoring;
 pub mod process;
-pub(crate) mod recent;
 pub(crate) mod scrape;
 pub(crate) mod security;
 pub(crate) mod stuck_clients;
-pub mod systemd;
 pub mod timing;
 pub(crate) mod tls_record;
 pub(crate) mod trace;
-pub(crate) mod trust;
+
+/// Log output: readable text on a terminal, otherwise one JSON object per line.
+pub mod logging {
+    pub use quorate_config::logging::{FlushGuard, LogLevel, start, start_with};
+}
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,6 +28,8 @@ use std::sync::Arc;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use quorate_config::logging::{DROPPED, ERROR_COUNT};
+pub use quorate_config::systemd;
 use quorate_runtime::Node;
 
 use counters::Counters;
@@ -45,9 +47,9 @@ pub fn register(
         registry.register(
             "quorate_log_lines_dropped",
             "Log lines dropped because an output was blocked or failed",
-            log_queue::DROPPED.clone(),
+            DROPPED.clone(),
         );
-        let errors = recent::ERROR_COUNT.clone();
+        let errors = ERROR_COUNT.clone();
         registry.register("quorate_log_errors", "Errors logged", errors);
         let counts = Counters::registered(registry, extensive);
         (

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use quorate_health::status::Cause;
 use tokio::sync::watch;
 
 use super::collection::Collections;
 use super::health_inputs::HealthInputs;
-use super::stuck_clients::Cause;
 use crate::admission::Record;
 use crate::usage::Activity;
 

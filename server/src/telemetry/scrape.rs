@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 use quorate_runtime::CONTENT_TYPE;
+use quorate_util::task::spawn_blocking;
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 /// Holds the last result, and when its encoding began.

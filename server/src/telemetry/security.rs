@@ -16,6 +16,7 @@ use http::HeaderMap;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use quorate_runtime::LogThrottle;
+use quorate_util::text::shorten;
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
@@ -34,9 +35,6 @@ const OTHERS_MAX: u32 = 10;
 
 /// A continuous backup downloads every second, so repeated downloads are logged once per window.
 const EXPORT_WINDOW: Duration = Duration::from_secs(60);
-
-/// Longer fields are cut, except the action and request of a complete audit record.
-const FIELD_BYTES_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
@@ -294,9 +292,4 @@ impl Outcome {
             Self::Unknown => "unknown",
         }
     }
-}
-
-pub(crate) fn shorten(text: &str) -> &str {
-    let mut prefixes = (0..=FIELD_BYTES_MAX.min(text.len())).rev();
-    prefixes.find_map(|end| text.get(..end)).unwrap_or_default()
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
+use quorate_health::status::{Cause, StuckClient};
+use quorate_util::text::shorten;
 
-use super::security::shorten;
 use crate::admission::{Record, lock};
 
 /// A client is stuck after this many attempts.
@@ -21,29 +21,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(150);
 /// Both limits apply to each cause, so that those which anyone can provoke hide no other.
 const TRACKED_MAX: usize = 256;
 const REPORTED_MAX: usize = 5;
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-pub(crate) struct StuckClient {
-    pub(crate) cause: Cause,
-    pub(crate) client: String,
-    pub(crate) detail: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) enum Cause {
-    /// It watches from before the oldest retained change.
-    Watch,
-    /// Its certificate is from a trusted CA, but is refused.
-    Certificate,
-    /// Its certificate is missing or from an unknown CA, so nothing shows who it is.
-    Untrusted,
-    /// Its credentials are missing, wrong or insufficient.
-    Denied,
-    /// The operator has locked it out. A later release's causes count as this too.
-    #[serde(other)]
-    Revoked,
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct StuckClients(Mutex<BTreeMap<Cause, BTreeMap<StuckClient, Attempts>>>);

@@ -4,15 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Instant, UNIX_EPOCH};
 
+use quorate_config::logging::WINDOW;
+use quorate_health::status::{ClientCertificate, Trust, Validity, short_name};
 use quorate_runtime::tls::common_name;
 use rustls::pki_types::CertificateDer;
-use serde::{Deserialize, Serialize};
 use x509_parser::parse_x509_certificate;
 
-use super::certificates::Validity;
-use super::recent::WINDOW;
 use super::stuck_clients::StuckClients;
-use super::trust::{Trust, short_name};
 use crate::sync::lock;
 
 /// Beyond this, the certificates that expire last are not tracked.
@@ -24,15 +22,6 @@ pub(crate) struct TlsRecord {
     pub(crate) refused: StuckClients,
     pub(crate) loaded: Mutex<Option<Trust>>,
     accepted: Mutex<BTreeMap<ClientCertificate, Use>>,
-}
-
-/// Ordered by expiry.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct ClientCertificate {
-    pub(crate) validity: Validity,
-    pub(crate) name: String,
-    pub(crate) issuer: String,
 }
 
 #[derive(Debug)]

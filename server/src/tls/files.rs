@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use quorate_health::status::Trust;
 use quorate_runtime::tls::{NameRule, PemFile, Source, Verifier, provider, verify_host};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
@@ -17,7 +18,6 @@ use super::server_name::{RestoringVerifier, restoring_suite};
 use crate::config::ClientTls;
 use crate::sync::lock;
 use crate::telemetry::tls_record::TlsRecord;
-use crate::telemetry::trust::Trust;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Audience {

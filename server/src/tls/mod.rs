@@ -18,12 +18,13 @@ use std::time::{Duration, Instant};
 
 use quorate_runtime::LogThrottle;
 use quorate_runtime::tls::Reloader;
+use quorate_util::task::spawn_blocking;
 use rustls::pki_types::CertificateDer;
 use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, Semaphore, SetOnce};
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::server::{StartHandshake, TlsStream};
 use tracing::{debug, warn};

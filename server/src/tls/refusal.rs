@@ -4,12 +4,13 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use quorate_health::status::Cause;
 use quorate_runtime::tls::{explain, verify_host};
 use rustls::pki_types::CertificateDer;
 use rustls::{AlertDescription, CertificateError, Error};
 
 use super::files::Audience;
-use crate::telemetry::stuck_clients::{Cause, StuckClients};
+use crate::telemetry::stuck_clients::StuckClients;
 
 const NO_CERTIFICATE: &str = "no_certificate";
 

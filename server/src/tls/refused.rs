@@ -4,15 +4,14 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use quorate_health::status::{Cause, short_name};
 use quorate_runtime::tls::{Verifier, common_name, explain};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-use crate::telemetry::stuck_clients::Cause;
 use crate::telemetry::tls_record::TlsRecord;
-use crate::telemetry::trust::short_name;
 
 #[derive(Debug)]
 pub(super) struct RecordingVerifier {

@@ -15,12 +15,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_health::usage::{escape, prefix_of};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::facts::{Client, Facts, Name, prefix_of};
+use super::facts::{Client, Facts, Name};
 use super::leases::LeaseHolders;
-use super::names::escape;
 use super::table::{Counts, Grouping, Key, Latencies, Table, micros};
 use crate::sync::lock;
 

@@ -9,15 +9,13 @@ use std::time::Duration;
 use http::StatusCode;
 use opentelemetry::TraceId;
 use quorate_core::store::Value;
+use quorate_health::usage::prefix_of;
 use tonic::{Code, Status};
 
 use super::activity::Activity;
 use super::table::Counts;
 
 const NAME_BYTES_MAX: usize = 127;
-
-/// How many directories of a key form its prefix: `/registry/pods/`.
-const PREFIX_DEPTH: usize = 2;
 
 /// Connections with the same user, address and library are one client.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -126,17 +124,6 @@ impl Name {
     pub(super) fn may_be_cut(&self) -> bool {
         usize::from(self.length) == NAME_BYTES_MAX
     }
-}
-
-pub(super) fn prefix_of(key: &[u8]) -> &[u8] {
-    let mut end = usize::from(key.starts_with(b"/"));
-    for _ in 0..PREFIX_DEPTH {
-        match key[end..].iter().position(|&byte| byte == b'/') {
-            Some(slash) => end += slash + 1,
-            None => break,
-        }
-    }
-    &key[..end]
 }
 
 impl Facts {

@@ -22,6 +22,7 @@ use quorate_core::ClusterTime;
 use quorate_core::store::v3::{Reply, Request};
 use quorate_core::store::{HistoryLost, Store};
 use quorate_runtime::Node;
+use quorate_util::task::spawn;
 use tokio::time::sleep;
 
 use super::facts::Client;
@@ -72,7 +73,7 @@ impl LeaseHolders {
         let mut holders = lock(&self.0);
         holders.add(client, ids, Instant::now());
         if !replace(&mut holders.has_sweeper, true) {
-            tokio::spawn(Arc::clone(self).sweep(node.clone()));
+            spawn(Arc::clone(self).sweep(node.clone()));
         }
     }
 

@@ -1,20 +1,17 @@
-//! Shows what fills the store (`du`) and who loads a member (`top`).
+//! Counts who loads a member, for `top`.
 //!
-//! This module is public only for `quoratectl`, and may change in any release.
+//! This module may change in any release.
 
 mod activity;
 mod facts;
 mod leases;
-mod names;
 mod report;
-mod rules;
-mod space;
 mod table;
 
 pub(crate) use activity::{Activity, FRAME, Interval, KEPT, Vitals};
 pub(crate) use facts::{Facts, Name, Outcome, Traced};
-pub(crate) use names::{escape, rule_label};
-pub use report::{Report, Row, Summary};
-pub use rules::RuleUse;
-pub use space::{Breakdown, Entry, HistorySpace, Space, SpaceQuery, Tally};
+pub use quorate_health::usage::{
+    Breakdown, Entry, HistorySpace, Report, Row, RuleUse, Space, SpaceQuery, Summary, Tally,
+};
+pub(crate) use quorate_health::usage::{escape, rule_label};
 pub(crate) use table::Latencies;

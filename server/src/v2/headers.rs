@@ -5,7 +5,7 @@ use http::header::{HeaderName, HeaderValue};
 use quorate_core::V2Index;
 use quorate_core::store::Header;
 
-pub use quorate_client::headers::{ETCD_INDEX, IDEMPOTENCY_KEY, REQUEST};
+pub use quorate_client::headers::{AGE_MS, ETCD_INDEX, IDEMPOTENCY_KEY, REQUEST};
 
 /// The cluster ID, in lower-case hexadecimal.
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -15,9 +15,6 @@ pub const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
 pub const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
 /// With the value `none`, a watch ends after its initial response, without delivering events.
 pub const EVENTS: HeaderName = HeaderName::from_static("x-quorate-events");
-/// How stale a local read may be, in milliseconds: the time since this member last heard from its
-/// leader or, as the leader, from a quorum.
-pub const AGE_MS: HeaderName = HeaderName::from_static("x-quorate-age-ms");
 /// Why a change was refused, if etcd's error message does not explain it.
 pub const REASON: HeaderName = HeaderName::from_static("x-quorate-reason");
 

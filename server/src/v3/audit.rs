@@ -1,6 +1,7 @@
 //! Describes v3 calls for the security log.
 
 use quorate_proto as pb;
+use quorate_util::text::shorten;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -10,7 +11,7 @@ use super::report::Reporter;
 use super::request_summary::{self, has_write};
 use super::services::auth::is_failed_login;
 use crate::auth::caller::AuthError;
-use crate::telemetry::security::{Details, Event, Extent, Kind, Outcome, shorten};
+use crate::telemetry::security::{Details, Event, Extent, Kind, Outcome};
 use crate::usage;
 
 /// A call's kind in the security log. A transaction is scanned for writes only if that `matters`.

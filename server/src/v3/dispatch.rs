@@ -12,6 +12,7 @@ use http::request::Parts;
 use http::{HeaderMap, StatusCode};
 use quorate_core::replica::Impairment;
 use quorate_core::{Failover, RequestError};
+use quorate_util::task::spawn;
 use tokio::time::timeout_at;
 use tonic::{Result, Status};
 
@@ -53,7 +54,7 @@ pub(crate) fn start(
     let register = |registry: &mut _| Metrics::new(registry, methods);
     let metrics = member.node.metrics().register(register);
     let api = Arc::new(Api::new(member, settings, metrics, security_log));
-    tokio::spawn(tasks::run(Arc::clone(&api), settings.enable_v2));
+    spawn(tasks::run(Arc::clone(&api), settings.enable_v2));
     api
 }
 

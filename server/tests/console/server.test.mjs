@@ -62,7 +62,7 @@ scenario('opens every runbook that a finding can cite', async ({ page, ui }) => 
   await finding.getByRole('link', { name: 'Runbook' }).click();
   await page.getByRole('heading', { name: 'Continuous backup', exact: true }).waitFor();
 
-  const directory = join(import.meta.dirname, '../../src/admin/findings');
+  const directory = join(import.meta.dirname, '../../health/src/findings');
   const files = (await readdir(directory, { recursive: true })).filter(it => it.endsWith('.rs'));
   files.push('../../../dist/alerts.yaml');
   const sources = await Promise.all(files.map(it => readFile(join(directory, it), 'utf8')));

@@ -1,6 +1,7 @@
 //! etcd's v3 users and roles, and their conversion to and from quorate's.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,6 +12,9 @@ use quorate_proto::permission::Type;
 
 use super::schema::{Role, User};
 use crate::bolt::write::Entry;
+
+/// The accepted costs (log2 of the rounds) of imported bcrypt hashes. Higher ones are too slow.
+pub const BCRYPT_COSTS: RangeInclusive<u32> = 4..=12;
 
 /// A hash that no password matches. An empty one would mean that the user cannot have a password.
 const LOCKED: &str = "!";

@@ -32,7 +32,7 @@ mod v3_auth;
 mod v3_store;
 mod wal;
 
-pub use accounts::{bcrypt_hash, grant, permission};
+pub use accounts::{BCRYPT_COSTS, bcrypt_hash, grant, permission};
 pub use directory::{
     CONVERTED, DIRECTORY_BACKUP, DataDir, ReadOptions, Stores, is_own_snapshot, is_unused_restore,
     last_transaction, main_file, read, read_data_dir,

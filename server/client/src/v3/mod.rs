@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt as _};
 use prost::Message;
@@ -41,6 +43,11 @@ const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_millis(400);
+
+/// An encoded response, with the connection on which it has arrived.
+type Received = (GrpcClient, Bytes);
+
+type Call<'a> = BoxFuture<'a, Result<Received, CallError>>;
 
 /// Clones share one connection and one login.
 #[derive(Clone, Debug)]
@@ -141,31 +148,14 @@ impl Client {
 
     /// Sends a request, and retries it as far as that is safe.
     pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
-        self.unary(request.kind(), request).await
+        let call = self.unary(request.kind(), R::PATH, request.encode_request());
+        self.decode::<R>(call.await?)
     }
 
     /// Sends a write that does no harm if it is applied twice.
     pub async fn call_idempotent<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
-        let Some(limit) = self.settings.outage_timeout else {
-            return self.unary(Kind::Repeatable, request).await;
-        };
-        let (mut backoff, mut deadline, mut failures) = (Backoff::default(), None, 0);
-        loop {
-            let error = match self.unary(Kind::Repeatable, request.clone()).await {
-                Err(error) if error.kind.may_pass() => error,
-                result => return result,
-            };
-            failures += 1;
-            let deadline = *deadline.get_or_insert(Instant::now() + limit);
-            let gives_up = failures >= self.urls.len() && Instant::now() >= deadline;
-            if error.kind.is_outage() || gives_up {
-                self.count_outage();
-            }
-            if gives_up {
-                return Err(error);
-            }
-            backoff.wait().await;
-        }
+        let call = self.idempotent(R::PATH, request.encode_request());
+        self.decode::<R>(call.await?)
     }
 
     /// Reads a range through RangeStream, and joins its messages. A retry starts over.
@@ -240,19 +230,47 @@ impl Client {
         }
     }
 
-    async fn unary<R: Rpc>(&self, kind: Kind, request: R) -> Result<R::Response, CallError> {
-        (self.settings.debug)(format_args!("Calling {}", R::PATH));
-        self.retry(kind, |grpc| {
-            let request = request.clone();
-            async move {
-                let response = grpc.unary(R::PATH, request).await?;
-                if let Some(pin) = &self.settings.pin {
-                    pin.check(grpc.url(), R::cluster_id(&response))?;
+    fn decode<R: Rpc>(&self, (sender, response): Received) -> Result<R::Response, CallError> {
+        let response = R::decode_response(response)?;
+        if let Some(pin) = &self.settings.pin {
+            pin.check(sender.url(), R::cluster_id(&response))?;
+        }
+        Ok(response)
+    }
+
+    /// Takes an encoded request, and is boxed, so that it is compiled only once.
+    fn unary(&self, kind: Kind, path: &'static str, request: Bytes) -> Call<'_> {
+        (self.settings.debug)(format_args!("Calling {path}"));
+        Box::pin(self.retry(kind, move |grpc| {
+            let response = grpc.unary_encoded(path, request.clone());
+            async move { Ok((grpc, response.await?)) }
+        }))
+    }
+
+    /// Like [`Self::unary`], but also outlasts an outage of [`Settings::outage_timeout`].
+    fn idempotent(&self, path: &'static str, request: Bytes) -> Call<'_> {
+        let Some(limit) = self.settings.outage_timeout else {
+            return self.unary(Kind::Repeatable, path, request);
+        };
+        Box::pin(async move {
+            let (mut backoff, mut deadline, mut failures) = (Backoff::default(), None, 0);
+            loop {
+                let error = match self.unary(Kind::Repeatable, path, request.clone()).await {
+                    Err(error) if error.kind.may_pass() => error,
+                    result => return result,
+                };
+                failures += 1;
+                let deadline = *deadline.get_or_insert(Instant::now() + limit);
+                let gives_up = failures >= self.urls.len() && Instant::now() >= deadline;
+                if error.kind.is_outage() || gives_up {
+                    self.count_outage();
                 }
-                Ok(response)
+                if gives_up {
+                    return Err(error);
+                }
+                backoff.wait().await;
             }
         })
-        .await
     }
 
     /// After a temporary error, tries `attempt` again on another session, until the total timeout.

@@ -6,6 +6,9 @@ use quorate_proto as pb;
 use quorate_proto::compare::{CompareTarget, TargetUnion};
 use quorate_proto::request_op::Request;
 use quorate_proto::response_op::Response;
+use tonic::Status;
+
+use crate::codec::decode;
 
 /// How a request may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +32,13 @@ pub trait Rpc: Message + Clone + 'static {
     /// How this request may be retried.
     fn kind(&self) -> Kind;
 
+    /// The encoded request. This and [`Self::decode_response`] are not generic, so that no caller's
+    /// crate compiles them again.
+    fn encode_request(&self) -> Bytes;
+
+    /// Decodes the method's response.
+    fn decode_response(response: Bytes) -> Result<Self::Response, Status>;
+
     /// The cluster that has sent a response, or 0 if it does not tell.
     fn cluster_id(response: &Self::Response) -> u64;
 }
@@ -49,6 +59,14 @@ macro_rules! method {
             fn kind(&self) -> Kind {
                 let kind: fn(&Self) -> Kind = $kind;
                 kind(self)
+            }
+
+            fn encode_request(&self) -> Bytes {
+                self.encode_to_vec().into()
+            }
+
+            fn decode_response(response: Bytes) -> Result<Self::Response, Status> {
+                decode(response)
             }
 
             fn cluster_id(response: &Self::Response) -> u64 {

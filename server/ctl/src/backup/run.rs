@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use quorate::config::{LogFormat, doubts};
-use quorate::telemetry::logging;
 use quorate_backup::archive::writer::{self, Clock, Settings, Status};
 use quorate_backup::archive::{Archive, time_text};
 use quorate_client::parse_duration;
+use quorate_config::logging;
+use quorate_config::{LogFormat, doubts};
 use rustix::fs::Mode;
 use serde_json::json;
 use tokio::sync::Notify;

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use http::StatusCode;
-use quorate::admin::findings::{label, series};
+use quorate_health::findings::{label, series};
 use serde_json::Value;
 
 use super::cluster::Cluster;

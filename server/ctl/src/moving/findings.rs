@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::fmt::Display;
 
-use quorate::admin::findings::Severity;
+use quorate_health::findings::Severity;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use http::{Method, StatusCode};
-use quorate::admin::findings::samples;
+use quorate_health::findings::samples;
 use serde::Deserialize;
 use tokio::time::sleep;
 use tracing::{info, warn};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
-use quorate::admin::findings::samples;
-use quorate::admin::status::MemberStatus;
+use quorate_health::findings::samples;
+use quorate_health::status::MemberStatus;
 use quorate_proto as pb;
 use tokio::time::{sleep, timeout};
 

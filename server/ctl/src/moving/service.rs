@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
-use quorate::config::LogFormat;
-use quorate::telemetry::logging;
+use quorate_config::LogFormat;
+use quorate_config::logging;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

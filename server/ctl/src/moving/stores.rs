@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate::admin::findings::series;
 use quorate_client::dial;
 use quorate_client::v3::{ErrorKind, KeyRange};
+use quorate_health::findings::series;
 use quorate_proto as pb;
 use quorate_proto::MoveRole;
 use quorate_proto::alarm_request::AlarmAction;

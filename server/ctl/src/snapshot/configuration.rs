@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use quorate::config::{self, Invocation};
+use quorate_config::{self as config, Invocation};
 use quorate_runtime::is_formatted;
 
 use crate::atomic_file::in_file;

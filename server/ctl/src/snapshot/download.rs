@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use http_body_util::BodyExt as _;
-use quorate::v2::headers::AGE_MS;
 use quorate_backup::format;
 use quorate_client::ResponseBody;
+use quorate_client::headers::AGE_MS;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
-use quorate::config::{self, Invocation};
 use quorate_backup::archive::Point;
 use quorate_backup::etcd::{MoveStart, SnapshotFile};
 use quorate_backup::format::Contents;
+use quorate_config::{self as config, Invocation};
 use quorate_core::store::backup::{Record, safe_index};
 use quorate_runtime::RestoreOptions;
 use serde_json::json;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::StatusCode;
-use quorate::usage::{Report, Row, RuleUse, Summary};
+use quorate_health::usage::{Report, Row, RuleUse, Summary};
 use serde::{Deserialize, Serialize};
 
 use crate::client::{Client, Member, Request};

@@ -13,7 +13,7 @@ mod view;
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
-use quorate::usage::Row;
+use quorate_health::usage::Row;
 
 use crate::client::{Client, Request};
 use crate::error::Result;

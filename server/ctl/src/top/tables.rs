@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use clap::ValueEnum;
-use quorate::usage::{Row, RuleUse};
+use quorate_health::usage::{Row, RuleUse};
 
 use super::cluster::{Cluster, MemberLoad};
 use crate::output::{self, counted, printable};

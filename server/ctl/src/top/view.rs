@@ -1,7 +1,7 @@
 //! The state of the interactive `top`, and how keys and reports change it.
 
 use crossterm::event::KeyCode;
-use quorate::usage::Row;
+use quorate_health::usage::Row;
 
 use super::cluster::Cluster;
 use super::tables::{self, Grid, LOAD, Table};

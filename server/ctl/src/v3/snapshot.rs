@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
-use quorate::v2::headers::AGE_MS;
+use quorate_client::headers::AGE_MS;
 use quorate_client::v3::{CallError, Client};
 use quorate_proto as pb;
 use ring::digest::{self, SHA256, SHA256_OUTPUT_LEN};

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Trust, dial, unverified_tls_config};
+use quorate_health::status::{Obstacle, ObstacleKind};
 use quorate_runtime::tls::{PemFile, Verifier, explain, verify_host};
 use rustls::ClientConnection;
 use rustls::client::danger::ServerCertVerifier as _;
@@ -16,7 +17,6 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use url::Url;
 
 use crate::config::{ClientTls, Settings};
-use crate::telemetry::health_inputs::{Obstacle, ObstacleKind};
 
 const INTERVAL: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -9,14 +9,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
+use quorate_health::status::Obstacle;
+use quorate_util::task::{spawn, spawn_blocking};
 use tokio::time::timeout;
 
 use crate::admission::Budget;
 use crate::config::Settings;
 use crate::member::Member;
 use crate::sync::{lock, stopping};
-use crate::telemetry::health_inputs::Obstacle;
 use client_urls::ClientUrls;
 use restart::Restart;
 
@@ -27,7 +27,7 @@ const FREE_CONNECTIONS_MIN: usize = 64;
 
 /// Runs until the member stops.
 pub(crate) async fn run(member: Arc<Member>, budget: Arc<Budget>, settings: Settings) {
-    tokio::spawn(peer_ports::run(Arc::clone(&member)));
+    spawn(peer_ports::run(Arc::clone(&member)));
     let mut shutdown = pin!(stopping(&member.node));
     let Ok(mut rehearsal) = spawn_blocking(move || Rehearsal::new(settings)).await else {
         return;

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use quorate_core::start::{self, Action, Address, Decision, Log};
+use quorate_health::status::{Obstacle, ObstacleKind};
 use quorate_storage::layout::WAL;
 use rustix::fs::{Access, access, statvfs};
 
 use crate::config::{LogOutput, Settings};
 use crate::start::Plan;
 use crate::start::resources::check_listeners;
-use crate::telemetry::health_inputs::{Obstacle, ObstacleKind};
 
 /// A start, a checkpoint and a snapshot each create files. A volume needs this many free inodes, or
 /// a tenth of its own if that is less.

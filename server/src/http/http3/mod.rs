@@ -16,6 +16,7 @@ use std::time::Duration;
 use h3::error::{Code, ConnectionError};
 use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
 use quorate_client::quic::{transport_config, varint};
+use quorate_util::task::spawn;
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -128,7 +129,7 @@ async fn accept(
         let handle = Connection::new(budget, Some(client));
         let mut session = Session::new(service.clone(), handle.clone());
         let (tls, config) = (Arc::clone(tls), config.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             let serve = async |_charge| {
                 let accepted = tls.accept_quic(incoming, config);
                 let Some(Some((quic, name))) = session.until_shutdown(accepted).await else {

@@ -13,6 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use prost::Message;
 use quorate_client::{GrpcClient, Trust};
 use quorate_runtime::LogThrottle;
+use quorate_util::task::spawn;
 use tokio::sync::{SetOnce, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -90,7 +91,7 @@ impl Exporter {
             warnings: LogThrottle::default(),
             dropped: exporter.dropped.clone(),
         };
-        tokio::spawn(task.run(queued));
+        spawn(task.run(queued));
         Ok(exporter)
     }
 

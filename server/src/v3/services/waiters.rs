@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quorate_core::session::{Contender, ContenderStep, Queue, QueueError, StreamLimits, Ticket};
 use quorate_core::store::Value;
 use quorate_runtime::V3Header;
+use quorate_util::task::spawn;
 use tokio::sync::oneshot;
 use tonic::{Result, Status};
 
@@ -32,7 +33,7 @@ pub(crate) async fn acquire(
     let (call, name) = (call.clone(), Bytes::copy_from_slice(name));
     call.api.metrics.contenders.inc();
     // The task outlives a canceled call, in order to delete its key.
-    tokio::spawn(async move {
+    spawn(async move {
         let mut lease = None;
         let result = contend(&call, &name, contender, &mut lease, &mut sender).await;
         call.api.metrics.contenders.dec();

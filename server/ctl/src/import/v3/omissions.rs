@@ -1,7 +1,7 @@
 //! Finds what an import of v3 keys cannot copy, or leaves behind in the source.
 
 use prost::Message as _;
-use quorate::admin::status::MemberStatus;
+use quorate_health::status::MemberStatus;
 use quorate_proto as pb;
 
 use crate::client::{Client, Request};

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fs::File;
 
 use prost::Message as _;
-use quorate::auth::passwords::BCRYPT_COSTS;
-use quorate::config::review::memory_for;
+use quorate_backup::etcd::BCRYPT_COSTS;
 use quorate_backup::etcd::{History, Inventory};
 use quorate_client::v3::put_request;
+use quorate_config::review::memory_for;
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_core::store::{Auth, User};
 use tokio::task::spawn_blocking;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use quorate::config::review::Review;
 use quorate_client::parse_bytes;
+use quorate_config::review::Review;
 use serde::Deserialize;
 
 use crate::follower::activity::Activity;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate::admin::findings::{label, series};
+use quorate_health::findings::{label, series};
 use tokio::time::{Instant, sleep};
 
 use crate::error::Result;

@@ -1,0 +1,226 @@
+//! `quoratectl`: the command-line client. This file dispatches the commands.
+//!
+//! Commands shared with etcdctl keep its flags, output and exit codes, because scripts depend on
+//! them. `select` chooses between the v2 commands, which `cli` lists with quorate's own, and
+//! those in `v3`. Retries and watch resumption come from `quorate-client`.
+//!
+//! This crate is internal to quorate, and promises nothing. The program's `main` is in the package
+//! `quorate`, so that one `cargo install` gives both programs. This library does not depend on the
+//! server's, so the two compile side by side.
+//!
+//! # Terms
+//!
+//! The crates `quorate`, `quorate-backup` and `quorate-client` define the other terms.
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | Seed | An endpoint that the user gave. A *sync* adds the URLs that members advertise |
+//! | Index | The v2 index |
+//! | Node | A v2 key or directory. Listings omit a *hidden* one, whose name starts with `_` |
+//! | Pattern | A path in a v2 role, such as `/app/*` |
+//! | Access rules | A cluster's users and roles, and whether it requires client certificates |
+//! | Source, target | What an import reads, and the cluster at `--endpoints` that it writes |
+//! | Root | A subtree that an import lists: `--prefix`, or a `--hidden` path |
+//! | Cutover | The last verification of `import --follow`, after which clients move to the target |
+//! | Audit | A read of an import's target, to learn what it really holds |
+//! | Resync | A listing of an import's source, which writes what differs |
+//! | Contender | A client in the *queue* of a lock or an election. A *ticket* is our own place |
+//! | Edit | An undo's plan for one key: to write its *target* (earlier) state, or to skip it |
+
+#![forbid(unsafe_code)]
+
+mod archive_flags;
+mod atomic_file;
+mod backup;
+mod bench;
+mod cli;
+mod client;
+mod completion;
+mod dev;
+mod doctor;
+mod doubts;
+mod du;
+mod error;
+mod event;
+mod export;
+mod file_kind;
+mod follower;
+mod go_flags;
+mod help;
+mod history;
+mod import;
+mod job;
+mod limit;
+mod lock;
+mod member;
+mod member_events;
+mod metrics_listener;
+mod moving;
+mod options;
+mod output;
+mod output_flags;
+mod policy;
+mod program;
+mod purge;
+mod request;
+mod rollout;
+mod select;
+mod setup;
+mod signals;
+mod snapshot;
+mod status;
+mod survey;
+mod switchover;
+mod timelines;
+mod top;
+mod tree;
+mod undo;
+mod v2;
+mod v3;
+mod v3_flags;
+
+use std::env;
+use std::io::{self, IsTerminal as _};
+use std::process::ExitCode;
+
+use cli::Command;
+use error::{Error, Result};
+use options::{Options, Selection, V3Fallback};
+use output::errln;
+use program::{OutputVersion, program_name};
+use quorate_client::ClusterPin;
+use select::Invocation;
+
+impl Command {
+    async fn run(self, options: &Options) -> Result<()> {
+        match self {
+            Self::Keys(command) => command.run(options).await,
+            Self::Tree(command) => command.run(options).await,
+            Self::Watch(command) => command.run(options).await,
+            Self::ExecWatch(command) => command.run(options).await,
+            Self::History(command) => command.run(options).await,
+            Self::Undo(command) => command.run(options).await,
+            Self::Lock(command) => command.run(options).await,
+            Self::Elect(command) => command.run(options).await,
+            Self::Status => status::run(options).await,
+            Self::Doctor(command) => command.run(options).await,
+            Self::Events(command) => command.run(options).await,
+            Self::Top(command) => command.run(options).await,
+            Self::Du(command) => command.run(options).await,
+            Self::Limit(command) => command.run(options).await,
+            Self::ClusterHealth(command) => command.run(options).await,
+            Self::Member(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::User(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::Role(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::Auth(command) => {
+                let is_etcdctl = program_name() == "etcdctl";
+                let outcome = command.run(options, is_etcdctl).await;
+                outcome.map_err(Error::unprefixed)
+            }
+            Self::MoveLeader(command) => command.run(options).await,
+            Self::Snapshot(command) => command.run(options).await,
+            Self::Purge(command) => command.run(options).await,
+            Self::Export(command) => command.run(options).await,
+            Self::Import(command) => command.run(options).await,
+            Self::Move(command) => Box::pin(command.run(options)).await,
+            Self::Bench(command) => command.run(options).await,
+            Self::Init(command) => command.run(options),
+            Self::Cert(command) => command.run(options),
+            Self::Dev(command) => command.run(options).await,
+            Self::Rollout(command) => command.run().await,
+            Self::Completion { shell } => {
+                completion::print(shell, help::command());
+                Ok(())
+            }
+            Self::Backup(command) => command.run(options).await,
+        }
+    }
+}
+
+/// Runs the command that the arguments and the environment of this process name.
+pub fn main() -> ExitCode {
+    start().map_or_else(|error| error.report(), |()| ExitCode::SUCCESS)
+}
+
+fn start() -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        // Listings are parsed recursively.
+        .thread_stack_size(8 << 20)
+        .enable_all()
+        .build()?;
+    let result = runtime.block_on(async {
+        signals::exit_as_init()?;
+        run(select::parse(env::args_os().collect())?).await
+    });
+    // A host name lookup that hangs must not delay the exit.
+    runtime.shutdown_background();
+    result
+}
+
+async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
+    let name = program_name();
+    let mut options = Options {
+        selection,
+        ..Options::default()
+    };
+    // The continuous backup logs and reports these itself.
+    let command = v2.as_ref().and_then(|cli| cli.command.as_ref());
+    if !matches!(command, Some(Command::Backup(_))) {
+        doubts::warn(doubts::variables().warnings);
+    }
+    if let Some(cli) = v2 {
+        if cli.version {
+            if selection.is_v3() {
+                OutputVersion::current()?.print(None);
+            } else {
+                // v2 commands ignore an invalid output version.
+                let version = OutputVersion::current().unwrap_or(OutputVersion::V3_5);
+                version.print(Some("2"));
+            }
+            return Ok(());
+        }
+        let Some(command) = cli.command else {
+            return Ok(help::command().print_help()?);
+        };
+        let is_etcdctl_v2 = name == "etcdctl" && command.is_from_etcdctl() && !selection.is_v3();
+        let is_implicit = name == "etcdctl" && selection == Selection::None;
+        if is_implicit && (is_etcdctl_v2 || v3.is_some()) && io::stderr().is_terminal() {
+            errln!(
+                "Note: this etcdctl uses the v2 API if the server has it. Set ETCDCTL_API=3 for \
+                 v3, or ETCDCTL_API=2 to hide this note."
+            );
+        }
+        options = cli.options.with_environment(!is_etcdctl_v2);
+        cli.v3_flags.apply(&mut options, !is_etcdctl_v2);
+        options.selection = selection;
+        options.pin = command.is_pinned().then(ClusterPin::default);
+        // These print JSON only for `--json`, like etcdctl's commands, but are not among them.
+        options.json |=
+            matches!(command, Command::Backup(_)) && options.write_out.as_deref() == Some("json");
+        options.echoes_prompts = command.is_from_etcdctl();
+        options.v3_fallback = v3.as_ref().map(|v3| V3Fallback {
+            if_v2_disabled: command.needs_v2(),
+            if_failed: v3.connects_unlike(&options),
+        });
+        if let Some(urls) = options.implied_https().filter(|_| v3.is_none())
+            // A move does not use `--endpoints`.
+            && !matches!(command, Command::Move(_))
+            && !client::Client::responds(&options).await
+        {
+            let given = options.endpoints.replace(urls);
+            // A member at the default endpoint may just be down, and return without TLS.
+            if given.is_none() && !client::Client::responds(&options).await {
+                options.endpoints = None;
+            }
+        }
+        match command.run(&options).await {
+            Err(error) if error.is_needs_v3() && v3.is_some() => {}
+            result => return result,
+        }
+    }
+    match v3 {
+        Some(cli) => cli.run(&options).await,
+        None => Ok(()),
+    }
+}

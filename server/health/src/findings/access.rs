@@ -1,0 +1,95 @@
+//! Checks who may read and write without credentials.
+
+use super::finding::{Advice, Finding};
+use super::survey::Survey;
+use super::text::{counted, quoted};
+use crate::status::MemberStatus;
+
+pub(super) fn check(survey: &Survey) -> Option<Finding> {
+    // Report nothing without a leader: a restarted member may then still have the outdated users
+    // and roles of its last checkpoint.
+    survey.leader()?;
+    // Guests can use any member that serves v2, so prefer the status of such a member, and among
+    // those the most up-to-date one.
+    let statuses = survey.running().map(|(_, status)| status);
+    let status = statuses.max_by_key(|status| (!status.v2_disabled, status.applied))?;
+    Some(if status.auth_enabled {
+        guests(status)
+    } else {
+        certificates(survey)
+    })
+}
+
+/// Checks a cluster with authentication off, where only client certificates keep others out. If
+/// they are required everywhere, this does not advise enabling authentication, which would lock out
+/// every client whose common name is not a user.
+fn certificates(survey: &Survey) -> Finding {
+    let members = |required: Option<bool>| {
+        let running = survey.running();
+        let found = running.filter(|(_, status)| status.client_certificates_required == required);
+        found.map(|(member, _)| member).collect::<Vec<_>>()
+    };
+    // An older version does not report whether it requires certificates. If it has a URL without
+    // TLS, it is certainly `open`. Otherwise it stays in `older`, as unknown.
+    let (older, open): (Vec<_>, Vec<_>) = members(None).into_iter().partition(|member| {
+        member
+            .client_urls
+            .iter()
+            .all(|url| url.starts_with("https:"))
+    });
+    if let Some(member) = members(Some(false)).iter().chain(&open).next() {
+        let cause = format!(
+            "authentication is off, and {} has a client URL that needs no certificate: every \
+             client that can connect may change keys and members",
+            member.label()
+        );
+        let fix = "require client certificates on all client URLs. Or first give every client and \
+                   the backup a user, and only then enable authentication, which refuses all \
+                   other clients";
+        return Finding::warning("access", cause, Advice::RestrictClients.with(fix));
+    }
+    match older.first() {
+        Some(member) => Finding::unknown(
+            "access",
+            format!(
+                "authentication is off, and {} does not report whether it requires certificates",
+                member.label()
+            ),
+            Advice::Upgrade.with("upgrade it to this version of quorate"),
+        ),
+        None => Finding::ok(
+            "access",
+            "clients need a certificate, which gives them full access",
+        ),
+    }
+}
+
+fn guests(status: &MemberStatus) -> Finding {
+    let (mut grants, mut commands) = (Vec::new(), Vec::new());
+    for (access, paths) in [("read", &status.guest_read), ("write", &status.guest_write)] {
+        for path in paths {
+            grants.push(format!("{access} {path}"));
+            commands.push(format!(
+                "`quoratectl --api v2 role revoke guest --{access} --path {}`",
+                quoted(path)
+            ));
+        }
+    }
+    if status.guest_ranges > 0 {
+        let ranges = counted(status.guest_ranges as u64, "v3 range");
+        grants.push(format!("use {ranges}"));
+        commands.push("`quoratectl --api v3 auth enable`".to_owned());
+    }
+    if grants.is_empty() {
+        return Finding::ok("access", "authentication is on, and guests have no access");
+    }
+    let cause = format!(
+        "guests without credentials may {}, including keys written through v3",
+        grants.join(", ")
+    );
+    let fix = format!(
+        "give every v2 client a user first, and then run {}",
+        commands.join(" and ")
+    );
+    Finding::warning("access", cause, Advice::RevokeGuests.with(fix))
+}

@@ -1,0 +1,16 @@
+//! Parses and validates the configuration: etcd's flags and quorate's own.
+//!
+//! Values come from the command line, the environment and a file, in that order of precedence.
+
+pub(crate) use quorate_config::{
+    BODIES_BYTES_MAX, Bypassed, DiscoveryOptions, EtcdVersion, HashCheckOptions, Http2Options,
+    JwtKey, LogOutput, Settings, StatefulSet, TraceOptions, gateway, holds_etcd_data, holds_member,
+    mask_secrets, memory, origin,
+};
+pub use quorate_config::{
+    BODY_BYTES_MAX, BootstrapMethod, ClientTls, Cluster, ETCD_VERSION, Extended, Hosts, Invocation,
+    Listen, LocalReads, LogFormat, Options, Origins, ProxyOptions, Trust, UsageError, V3Options,
+    parse, parse_members,
+};
+#[doc(hidden)]
+pub use quorate_config::{ETCD_3_5_VERSION, Program, doubts, parse_as};
