@@ -1,577 +1,109 @@
 # shellcheck shell=bash
-# One function per gate. Each installs its tools, and builds the programs that it runs.
-
-conformance=server/tests/interop/etcd/conformance
-
-gate_format() {
-    cargo fmt --version || rustup component add rustfmt
-    cargo fmt --all --check
-}
-
-gate_mutants_apply() {
-    local patch patches=(sim/mutants/*.patch)
-    ((${#patches[@]} <= 70)) || fail "sim/mutants has ${#patches[@]} patches; keep at most 70"
-    for patch in "${patches[@]}"; do
-        git apply --check "$patch" || fail "$patch no longer applies; update it"
-    done
-}
-
-# Builds the simulator again, and sweeps once for each mutant.
-gate_mutants() {
-    sim/mutants/run
-}
-
-# Scripts that were in the first release are exempt.
-gate_lint_scripts() {
-    need_python 'ruff>=0.14,<0.15' 'mypy>=1.18,<2'
-    need shellcheck shellcheck
-    shellcheck --external-sources --check-sourced .ci/run
-    local file mypy=(env MYPYPATH=server/tests mypy --strict --cache-dir "$scratch/mypy")
-    "${mypy[@]}" --package launcher
-    {
-        git diff --name-only --diff-filter=A db3e498 -- ':!fuzz/corpus'
-        git ls-files --others --exclude-standard -- ':!fuzz/corpus'
-    } | while read -r file; do
-        case "$file:$(head -c 24 "$file" | tr -cd '[:print:]')" in
-        *.py:* | *:#!*python*)
-            ruff check --quiet --no-cache "$file"
-            [[ $file == */tests/* ]] || "${mypy[@]}" "$file"
-            ;;
-        *:#!/*sh*) shellcheck "$file" ;;
-        esac
-    done
-}
-
-# Builds the site, and checks the links in it, in the Markdown and in source files.
-gate_manual() {
-    cached mdbook-0.5.2 from_conda mdbook=0.5.2
-    "${tools:?}/mdbook-0.5.2/bin/mdbook" build
-    .ci/manual.py check target/book
-}
-
-gate_lint() {
-    cargo clippy --version || rustup component add clippy
-    cargo clippy --workspace --all-targets --locked -- -D warnings
-}
-
-# program_with PACKAGE DIRECTORY: writes a program that depends on the package without its default
-# features. In this workspace, other members would enable them.
-program_with() {
-    mkdir -p "$scratch/$1/src"
-    cp Cargo.lock "$scratch/$1"
-    echo 'fn main() {}' >"$scratch/$1/src/main.rs"
-    cat >"$scratch/$1/Cargo.toml" <<END
-[package]
-name = "program"
-edition = "2024"
-
-[dependencies]
-$1 = { path = "$PWD/$2", default-features = false }
-END
-}
-
-# excludes PACKAGE PATTERN: the program with that package depends on no crate that matches.
-excludes() {
-    cargo tree --prefix none --manifest-path "$scratch/$1/Cargo.toml" >"$scratch/tree"
-    grep -q "^$1 v" "$scratch/tree" || fail "unexpected tree: $(cat "$scratch/tree")"
-    ! grep -E "^($2) v" "$scratch/tree" || fail "$1 must not depend on these crates"
-}
-
-# Checks licenses, duplicate crates, sources and, if their database can be fetched, advisories.
-check_with_cargo_deny() {
-    local version=0.19.0
-    local deny=("${tools:?}/cargo-deny-$version/bin/cargo-deny" --locked --workspace)
-    if command -v micromamba >/dev/null; then
-        cached "cargo-deny-$version" from_conda "cargo-deny=$version"
-    else
-        cached "cargo-deny-$version" from_crates_io "cargo-deny@$version"
-    fi
-    "${deny[@]}" check licenses bans sources
-    if timeout 30 "${deny[@]}" fetch db; then
-        "${deny[@]}" check --disable-fetch advisories
-    else
-        echo "not checked: advisories, because their database could not be fetched"
-    fi
-}
-
-gate_dependencies() {
-    check_with_cargo_deny
-    program_with quorate server
-    excludes quorate 'age|age-core|object_store|zstd|quorate-load|clap_complete|crossterm|indicatif|rpassword'
-    program_with quorate-client server/client
-    excludes quorate-client 'quorate|quorate-runtime|fjall'
-    # As outside this repository, the library embeds the runbooks.
-    EMBED_QUORATE_RUNBOOKS_IN=library \
-        cargo check --manifest-path "$scratch/quorate/Cargo.toml" --target-dir target
-}
-
-# Selects the tests that a plain `cargo test` leaves out.
-other_tests=(--workspace --exclude=quorate{,-core,-core-testing,-storage,-sim})
-
-# list_units ARGUMENT...: lists what `cargo ARGUMENT...` compiles, without compiling it.
-list_units() {
-    RUSTC_BOOTSTRAP=1 cargo "$@" --locked -Zunstable-options --unit-graph |
-        jq -c '.units as $all | $all[] | [.pkg_id, .target.src_path, .mode, .features, .profile,
-            ([$all[.dependencies[].index] | [.pkg_id, .features]] | sort)]'
-}
-
-# The gates `tests` and `workspace_tests` must add up to `cargo test --workspace`, with equal
-# features and profiles. Otherwise a crate would be compiled twice, or a test would not run.
-gate_test_tiers() {
-    need jq jq
-    (list_units test && list_units test "${other_tests[@]}") | sort -u >"$scratch/tiers"
-    list_units test --workspace | sort -u | diff - "$scratch/tiers" | cut -d '{' -f 1 ||
-        fail "the tiers differ from the workspace; see server/testing/harness/Cargo.toml"
-    list_units build --release --package quorate --lib >"$scratch/server"
-    list_units build --release --package quorate-benches --bench greedy >"$scratch/benchmark"
-    ! grep -vxFf "$scratch/benchmark" "$scratch/server" ||
-        fail "a benchmark would compile these again, with other features"
-}
-
-# The README's first test command, with the gate below. They are not isolated, so that
-# `.ci/run quick` needs no root.
-gate_tests() {
-    local skipped
-    # Compiling everything at once keeps the cores busier than starting with the next command.
-    cargo test --locked --no-run
-    cargo test --locked --test runs -- --list >"$scratch/runs"
-    mapfile -t skipped < <(sed -n 's/^\(.*\): test$/--skip=\1/p' "$scratch/runs")
-    cargo test --locked --no-fail-fast -- --exact "${skipped[@]}"
-}
-
-# Two thirds of the time of `cargo test`, which an edit of the server need not repeat.
-gate_simulator_tests() {
-    cargo test --locked --test runs
-}
-
-# What the README's second command, `cargo test --workspace`, adds to that.
-gate_workspace_tests() {
-    cargo fetch --locked
-    isolate
-    cargo test --locked --no-fail-fast "${other_tests[@]}"
-}
-
-# Tests .ci/run itself.
-gate_runner() {
-    python3 .ci/tests/runner.py
-}
-
-# The floods and soaks: every ignored test of the server that no other gate runs.
-stress_tests=(--skip upgrade:: --skip ctl::doctor --skip ctl::health --skip restores_from_s3)
-
-gate_stress() {
-    need_tests
-    isolate
-    ignored_tests server it "${stress_tests[@]}"
-}
-
-# The rest of the table of health states, and 20 forced recoveries.
-gate_health() {
-    need etcd etcd-server
-    need etcdctl etcd-client
-    need curl curl
-    need_tests
-    isolate
-    ignored_tests server it ctl::health
-}
-
-gate_rustdoc() {
-    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
-}
-
-# Property X2: debug and optimized builds produce the same traces.
-gate_determinism() {
-    need_tests
-    need_optimized_simulator
-    QUORATE_OPTIMIZED_SIM=$simulator \
-        ignored_tests sim runs --exact seeds::an_optimised_build_runs_alike
-}
-
-# sweep SEEDS FIRST: QUORATE_SEEDS and QUORATE_SEED_BASE override the arguments.
-sweep() {
-    local seeds=${QUORATE_SEEDS:-$1} first=${QUORATE_SEED_BASE:-$2}
-    echo "$seeds seeds from $first"
-    "$simulator" sweep --seeds "$seeds" --from "$first"
-}
-
-# The seeds are always the same. The gate `workspace_tests` runs the saved plans.
-gate_sweep() {
-    need_fault_injectors
-    sweep 100 1
-}
-
-# A sweep of this length also fails unless it injects every fault and reaches the coverage marks.
-gate_sweep_full() {
-    need_optimized_simulator
-    sweep 1000 1
-}
-
-# Fixed seeds of each profile, most of them run twice to compare their traces.
-gate_profiles() {
-    need_tests
-    ignored_tests sim runs --skip an_optimised_build_runs_alike
-}
-
-# It can find an old bug, so it must not hold up the landing of an unrelated change.
-gate_fresh_seeds() {
-    need_optimized_simulator
-    sweep_fresh_seeds
-}
-
-# Repeats the sweeps that have not passed, on whichever tree, before it draws new seeds. Each is an
-# empty file FIRST+COUNT, created beforehand so that a seed which hangs is repeated too.
-sweep_fresh_seeds() {
-    local pending=target/ci/fresh_seeds/pending file
-    mkdir -p "$pending"
-    for file in "$pending"/*+*; do
-        [ ! -e "$file" ] || sweep_pending "$file"
-    done
-    file=$pending/${QUORATE_SEED_BASE:-$((SRANDOM << 16))}+${QUORATE_SEEDS:-1000}
-    touch "$file"
-    sweep_pending "$file"
-}
-
-# sweep_pending FILE: deletes the file once its seeds pass.
-sweep_pending() {
-    local range=${1##*/}
-    QUORATE_SEEDS='' QUORATE_SEED_BASE='' sweep "${range#*+}" "${range%+*}" ||
-        fail "every run repeats these seeds until they pass, or $1 is deleted"
-    rm "$1"
-}
-
-# Builds the simulator again, and reports the code that a sweep reaches.
-gate_coverage() {
-    local seeds=${QUORATE_SEEDS:-2000} from=${QUORATE_SEED_BASE:-1} llvm cpu cpus status=0
-    local sim=target/coverage/release/quorate-sim sources=(core/src runtime/storage/src)
-    # The format of the counters changes with LLVM's major version.
-    llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
-    need "llvm-cov-$llvm" "llvm-$llvm"
-    # With several codegen units, the linker may drop the one that lists the unused functions.
-    LLVM_PROFILE_FILE=$scratch/build/%m RUSTFLAGS='-Cinstrument-coverage -Ccodegen-units=1' \
-        cargo build --release --locked -p quorate-sim --target-dir target/coverage
-    # The counters are not atomic, so each CPU gets a process of its own.
-    read -ra cpus < <(python3 -c 'import os; print(*os.sched_getaffinity(0))')
-    seeds=$(((seeds + ${#cpus[@]} - 1) / ${#cpus[@]}))
-    for cpu in "${cpus[@]}"; do
-        echo "$cpu $sim sweep --seeds $seeds --from $from"
-        from=$((from + seeds))
-    done | LLVM_PROFILE_FILE=$scratch/%p.profraw xargs -P 0 -L 1 taskset --cpu-list || status=$?
-    "llvm-profdata-$llvm" merge --sparse "$scratch"/*.profraw -o "$scratch/merged"
-    "llvm-cov-$llvm" export --format lcov --instr-profile "$scratch/merged" "$sim" |
-        .ci/coverage.py "${sources[@]}"
-    ((status == 0)) || fail "a sweep failed"
-}
-
-# search_to_depth EVENTS OPTION...: runs a search that has too many states to complete. It is
-# breadth-first, and must check every sequence of that many events before it gives up.
-search_to_depth() {
-    local output=$scratch/search depth
-    "$simulator" exhaust "${@:2}" | tee "$output" && return
-    grep -q '^search incomplete: ' "$output" || fail "the search failed"
-    depth=$(grep -oP ', depth \K\d+' "$output")
-    ((depth >= $1)) || fail "the search covers only $depth events instead of $1; raise --states"
-}
-
-gate_exhaust() {
-    need_optimized_simulator
-    search_to_depth 12 --crashes 0 --slow 0 --elections 1 --lapses 1 --operations wr --pipeline
-    # These must complete. Two run at once, the longest first.
-    xargs -P 2 -L 1 "$simulator" exhaust --crashes 0 --slow 0 <<'SEARCHES'
---elections 0 --lapses 0 --operations ww --pipeline
---elections 0 --lapses 0 --operations wrr --pipeline
---elections 1 --lapses 0 --operations w --pipeline
---elections 1 --lapses 1 --operations rr --pipeline
---elections 0 --lapses 0 --operations lr
---elections 0 --lapses 0 --operations pr --learners 1
---elections 1 --lapses 1 --operations x
---elections 1 --lapses 1 --operations p --learners 1
---elections 0 --lapses 0 --operations ww --learners 2 --pipeline
---elections 0 --lapses 0 --operations rrr --learners 1 --pipeline
---elections 0 --lapses 0 --operations w --heartbeats 1
---elections 0 --lapses 0 --operations rr --heartbeats 1 --pipeline
-SEARCHES
-    # A crash during the demotion of a follower, and of the leader.
-    printf '%s\n' d s |
-        xargs -P 2 -L 1 "$simulator" exhaust --crashes 1 --slow 0 --elections 0 --lapses 0 --operations
-}
-
-gate_instructions() {
-    need valgrind valgrind
-    need_optimized quorate
-    isolate
-    as_root benches/instructions.py "$optimized/quorate" --check
-}
-
-# Without `--package`, the tests' features would make cargo compile the server's library again.
-greedy=(cargo bench --locked --package quorate-benches --bench greedy)
-
-# greedy_with_delay SYSTEM-CALL: runs a harmless case, in which one such call takes 0.4 s.
-greedy_with_delay() {
-    cat >"$scratch/delayed" <<END
-#!/bin/sh
-exec strace -Df --seccomp-bpf -o /dev/null -e trace=$1 -e inject=$1:delay_enter=400ms:when=150 \\
-    '$optimized/quorate' "\$@"
-END
-    chmod +x "$scratch/delayed"
-    "${greedy[@]}" -- --program "$scratch/delayed" --only idle-metrics --size 1 |
-        tee "$scratch/delayed.log"
-}
-
-gate_greedy() {
-    need openssl openssl
-    need strace strace
-    need_optimized quorate
-    "${greedy[@]}" --no-run
-    isolate
-    echo "A slow sync must pass:"
-    greedy_with_delay fdatasync
-    grep -qE '\| (512ms|1s) \|' "$scratch/delayed.log" || fail "no sync was delayed"
-    echo "A stall of the serving thread must fail:"
-    if greedy_with_delay sendto || ! grep -q '^FAILED: .* stalled' "$scratch/delayed.log"; then
-        fail "the stall was not detected"
-    fi
-    "${greedy[@]}" -- --program "$optimized/quorate" ${QUORATE_CASES:+--only "$QUORATE_CASES"}
-}
-
-run_cases() {
-    timeout 300 "$conformance/run" --url "$url" "$conformance/$1"
-}
-
-gate_conformance() {
-    need_python 'prometheus_client>=0.20,<1'
-    need_server
-    isolate
-    local result
-
-    start_cluster 1
-    run_cases cases
-    run_cases cases-auth
-    run_cases cases-members
-    python3 server/tests/metrics.py "$url"
-    # These cases record etcd bugs that quorate fixes, so all must fail.
-    result=$(run_cases cases-quirks/quirks.json | tail -n 1 || true)
-    echo "bugs of etcd reproduced: $result"
-    [[ $result == "0 passed, "* ]] || fail "an etcd bug is back"
-    stop_cluster
-
-    start_cluster 3
-    python3 server/tests/metrics.py "$url"
-    # At a follower, exactly the case that needs the leader must fail.
-    result=$(run_cases cases || true)
-    [[ $result == *"FAIL stats/leader: "*"not current leader"*" passed, 1 failed" ]] ||
-        fail "$result"
-    echo "at a follower, where stats/leader must fail: ${result##*$'\n'}"
-    run_cases cases-members3
-    stop_cluster
-}
-
-need_mkfs() {
-    PATH=$PATH:/usr/sbin need mkfs.ext4 e2fsprogs
-}
-
-# process_faults ARGUMENT...: runs as root, which power loss needs.
-process_faults() {
-    as_root "$fault_injector" --server "$quorate" "$@"
-}
-
-# detects DEFECT PROPERTIES: the self-test must fail with a property that matches the pattern.
-detects() {
-    local status=0
-    process_faults --seconds 120 --self-test "$1" >"$scratch/$1" 2>&1 || status=$?
-    if ((status != 1)) || ! grep -qE "^($2): " "$scratch/$1"; then
-        fail "$1 was not detected (status $status): $(cat "$scratch/$1")"
-    fi
-    sed -n 's/^logs and data are in //p' "$scratch/$1" | as_root xargs rm -r
-    echo "detected: $1"
-}
-
-gate_process_faults() {
-    need_mkfs
-    need_fault_injectors
-    need_server
-    isolate
-    process_faults --seconds 50
-}
-
-# Distant members, and the proof that the checkers find defects.
-gate_process_faults_full() {
-    need_mkfs
-    need_fault_injectors
-    need_server
-    isolate
-    process_faults --seconds 35 --delay-ms 2
-    detects stale-v2-read 'L1|L2'
-    detects stale-v3-read L3
-    detects dropped-event A4
-    detects skipped-sync 'A4|L3'
-}
-
-file_faults() {
-    need etcd etcd-server
-    need_server
-    isolate
-    timeout -k 60 7200 server/tests/faults/files/run "$quorate" "$@"
-}
-
-# The sample changes with the code that it tests.
-gate_file_faults() {
-    local tree
-    scan_tree
-    tree=$(list_files runtime | cksum)
-    file_faults --sample 3 --seed "${tree%% *}"
-}
-
-# Every point.
-gate_file_faults_full() {
-    file_faults
-}
-
-gate_corruption() {
-    need_server
-    isolate
-    local deleted='^(table|active segment|identity): (delete|truncate), (running|stopping)'
-    timeout 1200 server/tests/faults/corruption.py "$quorate" \
-        "$deleted|value: flip, (stopped|purged)|emptied|lagging"
-}
-
-# Slow, because a running member finds a flipped bit only after a minute.
-gate_corruption_full() {
-    need_server
-    isolate
-    timeout 2400 server/tests/faults/corruption.py "$quorate"
-}
-
-# QUORATE_CASES has the seeds of the orders, where 0 is the manual's.
-gate_life() {
-    need ip iproute2
-    need curl curl
-    need openssl openssl
-    need etcdctl etcd-client
-    need_prometheus
-    need_release "${release:?}"
-    need_server
-    local seed
-    for seed in ${QUORATE_CASES:-0 1 2 3}; do
-        as_root env PATH="$PATH:/usr/sbin" timeout --kill-after 10 1800 server/tests/life/run \
-            "$quorate" "${old_programs:?}/quorate" --seed "$seed" &>"$scratch/life" ||
-            fail "seed $seed: $(cat "$scratch/life")"
-        grep '^ok life' "$scratch/life"
-    done
-}
-
-gate_networks() {
-    need tc iproute2
-    need nft nftables
-    need socat socat
-    need curl curl
-    need openssl openssl
-    need_server
-    isolate
-    server/tests/faults/networks.py "$quorate"
-    server/tests/interop/openssl/server_names.py "$quorate"
-}
-
-gate_standby() {
-    need_server
-    isolate
-    timeout 1200 server/tests/faults/standby.py "$quorate"
-}
-
-gate_encryption() {
-    need fscrypt fscrypt
-    need_mkfs
-    need_server
-    isolate
-    as_root timeout 300 unshare --mount server/tests/faults/encryption.py "$quorate"
-}
-
-gate_small_disks() {
-    need_tests
-    isolate
-    timeout 600 server/tests/faults/small_disk.py "$quorate" 64 1
-    timeout 600 server/tests/faults/small_disk.py "$quorate" 64 3
-    ignored_tests server it ctl::doctor
-}
-
-# Needs a kernel with btrfs.
-gate_btrfs() {
-    PATH=$PATH:/usr/sbin need mkfs.btrfs btrfs-progs
-    need_server
-    as_root timeout 600 unshare --mount server/tests/faults/btrfs.py "$quorate"
-}
-
-gate_etcdctl() {
-    need etcd etcd-server
-    need etcdctl etcd-client
-    need_server
-    isolate
-    server/tests/interop/etcdctl/compare_v2.py "$quorate"
-}
-
-gate_etcd_import() {
-    need etcd etcd-server
-    need_server
-    isolate
-    server/tests/interop/etcd/import_v2.py "$(dirname "$quorate")"
-}
-
-# Not isolated, since the script downloads the clients. No other gate opens a port beside it.
-gate_published_clients() {
-    need npm npm
-    need_server
-    start_cluster 1
-    server/tests/clients/run "$url"
-    stop_cluster
-}
-
-gate_discovery() {
-    need etcd etcd-server
-    PATH=$PATH:/usr/sbin need dnsmasq dnsmasq-base
-    need_server
-    isolate
-    as_root timeout 600 server/tests/domains/run "$quorate"
-}
-
-gate_manual_examples() {
-    need curl curl
-    need openssl openssl
-    need_server
-    isolate
-    server/tests/tour/metrics_page.py "$quorate"
-    server/tests/tour/run "$quorate" >"$scratch/tour" 2>&1 || fail "$(cat "$scratch/tour")"
-    tail -n 1 "$scratch/tour"
-}
-
-gate_browser() {
-    need chromium chromium
-    need_server
-    isolate
-    timeout 600 server/tests/eventsource/run "$quorate"
-}
-
-# Installs from packages and from git, and tries both copies.
-gate_install() {
-    local install=(cargo install --debug --target-dir "$PWD/target") crate quorate
-    install+=("${dev_profile[@]:?}" --config profile.dev.package.quorate-core.opt-level=0)
-    local packages=(quorate-core quorate-runtime "${inner_crates[@]:?}" quorate) patches=()
-    # The installations overwrite the programs in target/debug.
-    rm -f "${run_directory:?}"/*.built
-    need curl curl
-    cargo package --no-verify "${packages[@]/#/--package=}" --package=quorate-testing
-    for crate in "${packages[@]}"; do
-        mkdir "$scratch/$crate"
-        tar -xmf target/package/"$crate"-[0-9]*.crate -C "$scratch/$crate" --strip-components 1
-        [ "$crate" = quorate ] ||
-            patches+=(--config "patch.crates-io.$crate.path='$scratch/$crate'")
-    done
-    "${install[@]}" --locked --root "$scratch/from-package" --path "$scratch/quorate" \
-        "${patches[@]}"
-    "${install[@]}" --locked --root "$scratch/from-git" --git "file://$PWD" quorate
-    for quorate in "$scratch"/from-{package,git}/bin/quorate; do
-        start_cluster 1
-        curl -fsS -X PUT "$url/v2/keys/installed" -d value=yes
-        curl -fsS "$url/ui/manual/incidents.md" | cmp - docs/incidents.md
-        "${quorate}ctl" --endpoints "$url" get /installed | grep -x yes
-        stop_cluster
-    done
-}
+# The table of gates. Each has one row:
+#
+#   row NAME TIER LANE INPUT... -- COMMAND...
+#
+# The tiers are `quick`, `landing` and `release`, and each includes those before it. A `tool` runs
+# only when it is named. tiers.sh explains the lanes. Within a lane, gates start in this order, so
+# the longest come first. An input is a path, or one of the @groups in results.sh.
+
+t=server/tests
+i=server/tests/interop
+
+row format quick static @rust -- gate_format
+row mutants_apply landing static @engine -- gate_mutants_apply
+row test_tiers landing static @rust -- gate_test_tiers
+row lint_scripts landing static @all -- gate_lint_scripts
+row lint_go landing static '*.go' -- gate_lint_go
+row lint_javascript landing static '*.js' '*.mjs' '*.ts' '*.json' -- gate_lint_javascript
+row manual landing static @all -- gate_manual
+row runner landing static .ci $t docs/contributing.md -- python3 .ci/tests/runner.py
+
+row build landing build @rust -- gate_build
+row tests quick tests @all -- gate_tests
+row workspace_tests landing tests @rust fuzz sim docs/{embedding,test-server}.md -- gate_workspace_tests
+row simulator_tests quick simulator @engine -- cargo test --locked --test runs
+row sweep landing simulator @engine -- gate_sweep
+row lint quick checks @rust -- gate_lint
+row released_api landing checks @rust -- gate_released_api
+
+row kubernetes landing servers @product $i/kubernetes -- gate_kubernetes
+row process_faults landing servers @product @engine -- gate_process_faults
+row conformance landing servers @product $i/etcd/conformance $t/metrics.py -- gate_conformance
+row v3_differential landing servers @product $i/etcd -- gate_v3_differential
+row browser landing servers @product $t/eventsource -- gate_browser
+
+row determinism release simulator @engine -- gate_determinism
+row sweep_full release simulator @engine -- gate_sweep_full
+row profiles release simulator @engine -- gate_profiles
+row fresh_seeds release simulator @engine -- gate_fresh_seeds
+row exhaust release simulator @engine -- gate_exhaust
+row mutants release simulator @engine -- sim/mutants/run
+row rustdoc release checks @rust -- env RUSTDOCFLAGS=-Dwarnings cargo doc --workspace --no-deps --locked
+row dependencies release checks @rust deny.toml -- gate_dependencies
+row advisories release checks Cargo.lock deny.toml -- gate_advisories
+row semver release checks @product @engine .ci/{inline_crates,unhide}.py -- gate_semver
+row oldest_rust release checks @product @engine -- gate_oldest_rust
+
+row life release servers @product @pages $t/life $t/dist/sandbox.py -- gate_life
+row dist release servers @product $t/dist $i/kubernetes docs/kubernetes.md -- gate_dist
+row file_faults release servers @product $t/faults/files -- gate_file_faults
+row process_faults_full release servers @product @engine -- gate_process_faults_full
+row kubernetes_outages release servers @product $i/kubernetes -- gate_kubernetes_outages
+row migration release servers @product $i/etcd -- gate_migration
+row console release servers @product @runbooks $t/console 'package*.json' -- gate_console
+row v3_clients release servers @product $i/{etcdctl,libraries,bursts,patroni,coredns} -- gate_v3_clients
+row client_trouble release servers @product $i/{trouble,kubernetes} server/testing -- gate_client_trouble
+row kubernetes_runbook release servers @product $i/kubernetes -- gate_kubernetes_runbook
+row follow release servers @product $i/{etcd,move,kubernetes} docs/migrating-from-etcd.md -- gate_follow
+row permissions release servers @product $i/etcd -- gate_permissions
+row networks release servers @product $t/faults/networks.py $i/openssl -- gate_networks
+row standby release servers @product $t/faults/{standby,two_sites}.py -- with_server 1200 $t/faults/standby.py
+row small_disks release servers @product @it $t/faults/small_disk.py -- gate_small_disks
+row corruption release servers @product $t/faults/corruption.py -- gate_corruption
+row monitoring release servers @product $i/prometheus -- gate_monitoring
+row etcdctl release servers @product $i/etcdctl -- gate_etcdctl
+row etcdctl_v3 release servers @product $i/etcdctl -- gate_etcdctl_v3
+row etcd_import release servers @product $i/etcd -- gate_etcd_import
+row published_clients release servers @product $t/clients -- gate_published_clients
+row discovery release servers @product $t/domains -- gate_discovery
+row manual_examples release servers @product $t/tour docs README.md -- gate_manual_examples
+row recipes release servers @product $i/recipes docs/{clients,recipes}.md -- gate_recipes
+row v3_import release servers @product $i/{etcd,kubernetes} -- gate_v3_import
+row continuous_backup release servers @product @it -- gate_continuous_backup
+row certificate_chains release servers @product $i/etcd/chains -- gate_certificate_chains
+row cross_site release servers @product $t/console 'package*.json' -- gate_cross_site
+row http3 release servers @product $i/aioquic -- gate_http3
+row tracing release servers @product $i/opentelemetry -- gate_tracing
+row encryption release servers @product $t/faults/encryption.py docs/security.md -- gate_encryption
+
+row stress release alone @product @it -- gate_stress
+row health release alone @product @it -- gate_health
+row upgrade release alone @product @it @engine -- gate_upgrade
+row released_tests release alone @product .ci/released-failures.txt -- gate_released_tests
+row released_scripts release alone @product @runbooks .ci/released-failures.txt -- gate_released_scripts
+row upgrade_from_earlier release alone @product @it -- gate_upgrade_from_earlier
+row instructions release alone @product benches/instructions.{py,txt} -- gate_instructions
+row greedy release alone @product server/testing benches/{src,greedy} -- gate_greedy
+row kubernetes_migration release alone @product $i/{kubernetes,etcd,move} -- gate_kubernetes_migration
+row machines_systemd release alone @product @pages $t/{dist,life} -- gate_machines_systemd
+row machines_systemd_257 release alone @product @pages $t/dist -- gate_machines_systemd_257
+row machines_containers release alone @product $t/dist docs/installation.md -- gate_machines_containers
+row machines_docker release alone @product $t/dist docs/{installation,test-server}.md -- gate_machines_docker
+row machines_kubelet release alone @product @pages $t/dist $i/kubernetes -- gate_machines_kubelet
+row rehearsal release alone @all -- gate_rehearsal
+
+row coverage tool alone @engine .ci/coverage.py -- gate_coverage
+row corruption_full tool alone @all -- with_server 2400 $t/faults/corruption.py
+row file_faults_full tool alone @all -- file_faults
+row client_trouble_full tool alone @all -- gate_client_trouble_full
+row bursts_full tool alone @all -- gate_bursts_full
+row v3_full tool alone @all -- gate_v3_full
+row dist_full tool alone @all -- gate_dist_full
+row console_large tool alone @all -- gate_console_large
+row btrfs tool alone @all -- gate_btrfs
+row arm64 tool alone @all -- gate_arm64
+row dist_arm64 tool alone @all -- gate_dist_arm64
+row macos tool alone @all -- gate_macos
+
+unset t i

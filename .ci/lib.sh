@@ -14,6 +14,12 @@ fail() {
     exit 1
 }
 
+# not_checked REASON: ends a gate that has neither passed nor found a fault.
+not_checked() {
+    touch "${run_directory:?}/${gate:?}.unchecked"
+    fail "not checked: $*"
+}
+
 as_root() {
     if ((EUID == 0)); then "$@"; else sudo "$@"; fi
 }

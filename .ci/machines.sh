@@ -85,6 +85,11 @@ gate_machines_containers() {
     in_guest containers trixie "$container_packages"
 }
 
+gate_machines_docker() {
+    need_dist_tools
+    in_guest docker trixie docker.io,docker-cli,docker-compose,curl,make
+}
+
 gate_machines_kubelet() {
     need_dist_tools
     need skopeo skopeo

@@ -34,18 +34,17 @@ gate_arm64() {
         ${QUORATE_STEPS:+"--steps=$QUORATE_STEPS"}
 }
 
-# Builds the artifacts of both architectures, and runs the arm64 image's programs on its libraries.
+# Makes a release for both architectures, and runs the arm64 image's programs on its libraries.
 gate_dist_arm64() {
     need_arm64_binaries
     need dpkg-shlibdeps dpkg-dev
     need umoci umoci
     need_server
     local out=${scratch:?} root=$scratch/bundle/rootfs program
-    server/dist/build --binaries "$(dirname "$quorate")" --output "$out/amd64"
-    server/dist/build --binaries "$QUORATE_ARM64_BINARIES" --output "$out/arm64" \
-        --architecture arm64 --merge-image "$out"/amd64/*.oci.tar
+    server/dist/release --output "$out/release" "amd64=$(dirname "$quorate")" \
+        "arm64=$QUORATE_ARM64_BINARIES"
     mkdir "$out/layout"
-    tar -xf "$out"/arm64/*-arm64.oci.tar -C "$out/layout"
+    tar -xf "$out"/release/*-arm64.oci.tar -C "$out/layout"
     umoci unpack --rootless --image "$out/layout:$(umoci list --layout "$out/layout")" "$out/bundle"
     for program in etcd etcdctl; do
         qemu-aarch64 -L "$root" "$root/usr/local/bin/$program" --version

@@ -2,10 +2,13 @@
 # Gates that check compatibility with the last release.
 
 release=eb0e7c5b
+earlier_releases=(9cb0e16a 5c324b6d 31e47ec0 b0e18c17 0c427947 db3e498)
 published=(quorate-core quorate-runtime quorate-sim quorate)
 # Published because those depend on them. Only what they re-export is stable.
-inner_crates=(quorate-{util,tls,storage,proto,client,backup,load})
-# Hidden modules of the server that only quoratectl, the tests and the benchmarks use.
+inner_crates=(quorate-{util,tls,storage,proto,client,backup,config,health,load})
+# Those that the last release has too.
+released_inner_crates=(quorate-{util,tls,storage,proto,client,backup,load})
+# Hidden modules of the server that only the tests and the benchmarks use.
 internal=(backup client load usage v3)
 
 # The released benches and fuzz crates must compile, unedited, against today's libraries.
@@ -54,9 +57,9 @@ END
         "${published[@]/#/--package=}" "${inner_crates[@]/#/--package=}"
 }
 
-# with_inner_crates DIRECTORY CRATE: prints a crate's JSON with that of the inner crates.
+# with_inner_crates DIRECTORY CRATE INNER-CRATE...: prints a crate's JSON with that of the others.
 with_inner_crates() {
-    local files=("$2" "${inner_crates[@]}")
+    local files=("${@:2}")
     files=("${files[@]//-/_}")
     files=("${files[@]/%/.json}")
     files=("${files[@]/#/$1/}")
@@ -64,6 +67,7 @@ with_inner_crates() {
 }
 
 describe_released_api() {
+    local inner_crates=("${released_inner_crates[@]}")
     unpack_release
     describe_api old_cargo doc
     mkdir "$1"
@@ -85,9 +89,10 @@ gate_semver() {
     describe_api cargo doc --locked
     for crate in "${published[@]}"; do
         echo "$crate"
-        with_inner_crates "${tools:?}/$baseline" "$crate" |
+        with_inner_crates "${tools:?}/$baseline" "$crate" "${released_inner_crates[@]}" |
             python3 .ci/unhide.py "${internal[@]}" >"$scratch/old.json"
-        with_inner_crates target/doc "$crate" | python3 .ci/unhide.py >"$scratch/new.json"
+        with_inner_crates target/doc "$crate" "${inner_crates[@]}" |
+            python3 .ci/unhide.py >"$scratch/new.json"
         "$tools/cargo-semver-checks-$version/bin/cargo-semver-checks" semver-checks \
             --release-type minor --baseline-rustdoc "$scratch/old.json" \
             --current-rustdoc "$scratch/new.json" || status=1
@@ -156,37 +161,27 @@ gate_upgrade() {
     process_faults --seconds 45 --old-server "$old"
 }
 
-# upgrade_from COMMIT ARGUMENT...: tests the upgrade from an earlier release.
-upgrade_from() {
-    need_release "$1"
+# QUORATE_CASES has the commits of the releases to try.
+gate_upgrade_from_earlier() {
+    local commit commits skipped
+    read -ra commits <<<"${QUORATE_CASES:-${earlier_releases[*]}}"
+    for commit in "${commits[@]}"; do
+        need_release "$commit"
+    done
     need_tests
     isolate
-    QUORATE_OLD_BINARY=$old_programs/quorate ignored_tests server it upgrade:: "${@:2}"
-}
-
-gate_upgrade_from_9cb0e16a() {
-    upgrade_from 9cb0e16a --skip a_purge_is_refused
-}
-
-gate_upgrade_from_5c324b6d() {
-    upgrade_from 5c324b6d --skip a_purge_is_refused
-}
-
-gate_upgrade_from_31e47ec0() {
-    upgrade_from 31e47ec0 --skip a_purge_is_refused
-}
-
-gate_upgrade_from_b0e18c17() {
-    upgrade_from b0e18c17 --skip a_purge_is_refused
-}
-
-gate_upgrade_from_0c427947() {
-    upgrade_from 0c427947
-}
-
-gate_upgrade_from_db3e498() {
-    # Cluster format 1 has no learners.
-    upgrade_from db3e498 --skip a_demotion_waits
+    for commit in "${commits[@]}"; do
+        echo "from $commit"
+        case $commit in
+        # Cluster format 1 has no learners.
+        db3e498) skipped=(--skip a_demotion_waits) ;;
+        0c427947) skipped=() ;;
+        # All later releases can purge.
+        *) skipped=(--skip a_purge_is_refused) ;;
+        esac
+        need_release "$commit"
+        QUORATE_OLD_BINARY=$old_programs/quorate ignored_tests server it upgrade:: "${skipped[@]}"
+    done
 }
 
 # Enters the release's tree, with today's programs where its tests and scripts look for their own.
@@ -239,76 +234,6 @@ list_released_gates() {
         grep -vx dist
 }
 
-# gates_that_read FILE: prints patterns for the released gates that may run or read this file.
-gates_that_read() {
-    case $1 in
-    server/tests/console/* | server/testdata/kubernetes-objects.json) echo 'console|cross_site' ;;
-    package*.json) echo 'console|cross_site' ;;
-    server/tests/clients/*) echo published_clients ;;
-    server/tests/domains/*) echo discovery ;;
-    server/tests/eventsource/*) echo browser ;;
-    server/tests/faults/corruption.py) echo corruption ;;
-    server/tests/faults/files/*) echo file_faults ;;
-    server/tests/faults/standby.py) echo standby ;;
-    docs/standby.md) echo 'standby|life' ;;
-    server/tests/faults/* | server/tests/interop/openssl/*)
-        echo 'networks|small_disks|standby|secure_cluster|encryption'
-        ;;
-    docs/security.md) echo 'secure_cluster|encryption|manual_examples|life' ;;
-    server/tests/life/* | server/tests/dist/sandbox.py) echo life ;;
-    server/tests/interop/etcd/conformance/* | server/tests/metrics.py) echo conformance ;;
-    server/tests/interop/etcd/chains/*) echo certificate_chains ;;
-    server/tests/interop/etcd/*) echo '.*migration|follow|permissions|.*_import|v3_differential' ;;
-    server/tests/interop/bursts/*) echo v3_clients ;;
-    server/tests/interop/opentelemetry/*) echo tracing ;;
-    server/tests/interop/etcdctl/*) echo 'etcdctl.*|v3_clients' ;;
-    server/tests/interop/kubernetes/*) echo 'kubernetes.*|client_trouble|v3_import' ;;
-    server/tests/interop/prometheus/* | server/dist/*) echo 'monitoring|life' ;;
-    server/tests/interop/trouble/* | server/testing/examples/*) echo client_trouble ;;
-    server/tests/interop/recipes/* | docs/recipes.md) echo 'recipes|manual_examples' ;;
-    server/tests/it/* | server/testing/harness/*) echo 'small_disks|continuous_backup' ;;
-    server/tests/smoke/* | server/tests/dist/*) ;;
-    server/tests/tour/*) echo 'manual_examples|standby' ;;
-    # Such as the launcher, which every script uses.
-    server/tests/*) echo '.*' ;;
-    docs/migrating-from-etcd.md) echo 'follow|manual_examples' ;;
-    docs/production.md | docs/incidents.md | docs/membership.md | docs/releases.md)
-        echo 'manual_examples|life'
-        ;;
-    docs/* | README.md) echo manual_examples ;;
-    sim/process-faults/* | sim/src/check/*) echo 'process_faults.*' ;;
-    esac
-}
-
-# function_lines NAME: prints a shell function with those that it calls, from the scripts on stdin.
-function_lines() {
-    # shellcheck disable=SC2016 # The inner shell expands these.
-    bash -c 'source /dev/stdin; declare -f $(declare -f "$0" | grep -oE "\w+") "$0"; true' "$1" |
-        sed 's/;$//'
-}
-
-# has_lost_lines GATE: whether today's gate lacks a command or an argument of the released one.
-has_lost_lines() {
-    local scripts=(.ci/{gates,v3,console}.sh)
-    git show "${scripts[@]/#/$release:}" | function_lines "gate_$1" >"$scratch/old-lines"
-    cat "${scripts[@]}" | function_lines "gate_$1" >"$scratch/new-lines"
-    grep -qvxFf "$scratch/new-lines" "$scratch/old-lines"
-}
-
-# A released gate whose scripts and data are unchanged has already run, as today's.
-list_changed_gates() {
-    local file name
-    git diff --name-only --no-renames --diff-filter=a "$release" | while read -r file; do
-        gates_that_read "$file"
-    done >"$scratch/patterns"
-    list_released_gates | while read -r name; do
-        if grep -qxEf "$scratch/patterns" <<<"$name" || has_lost_lines "$name" ||
-            [[ " ${release_tier[*]:?} " != *" $name "* ]]; then
-            echo "$name"
-        fi
-    done
-}
-
 # The release's `manual_examples` demands that its pages show every metric. This adds the new ones,
 # and fails if a metric has lost its name, labels or type.
 extend_released_manual() {
@@ -320,13 +245,9 @@ extend_released_manual() {
         fail "these metrics have changed"
 }
 
-# QUORATE_CASES selects the gates whose name contains it, even if they are unchanged.
+# QUORATE_CASES selects the gates whose name contains it.
 gate_released_scripts() {
-    if [ -n "${QUORATE_CASES:-}" ]; then
-        list_released_gates | grep -F "$QUORATE_CASES" >"$scratch/gates" || fail "no gate matches"
-    else
-        list_changed_gates >"$scratch/gates"
-    fi
+    list_released_gates | grep -F "${QUORATE_CASES:-}" >"$scratch/gates" || fail "no gate matches"
     echo "running these gates of $release: $(xargs <"$scratch/gates")"
     need_release "$release"
     need_server

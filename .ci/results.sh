@@ -2,39 +2,49 @@
 # Finds a gate's result by the hash of its inputs.
 #
 # target/ci/GATE/HASH holds the gate's `log`, and its `result` once it has ended. A result is one
-# line: `passed` or `FAILED`, then the wall time and the CPU time in seconds. The next run replaces
-# both, so each failure also leaves a `failed-TIME.log`.
+# line: `passed`, `FAILED` or `unchecked`, then the wall time and the CPU time in seconds. The next
+# run replaces both, so each failure also leaves a `failed-TIME.log`.
 
-# Every other file is an input of every gate but the simulator's, so a new file needs no entry here.
-rarely_read=(
-    docs {CHANGELOG,README,SECURITY}.md book.toml .ci/released-failures.txt benches/instructions.txt
-)
+# list_input INPUT: lists the files of a path or a group. Those of the product are listed by
+# exclusion, so that a new file counts for all of its gates unless it is in one of these places.
+list_input() {
+    local pages
+    case $1 in
+    @all) list_files ;;
+    @product)
+        list_files ':!'{.ci,.github,docs,'*.md',book.toml,deny.toml,eslint.config.mjs,'package*.json'} \
+            ':!'{benches,fuzz,sim,core/{tests,testdata,testing,examples},server/{tests,testing}}
+        # The manifests decide the features, and nearly all scripts start the server with `launcher`.
+        list_files '*Cargo.toml' server/tests/launcher
+        ;;
+    @rust) list_input @product && list_files '*.rs' ;;
+    @engine) list_files .cargo '*Cargo.toml' Cargo.lock core runtime/storage sim ;;
+    @it) list_files server/{tests/it,testing} ;;
+    # The pages whose commands an operator runs.
+    @pages) list_files docs ':!docs/'{architecture,benchmarks,contributing,simulation,testing}'*' ;;
+    @runbooks)
+        mapfile -t pages < <(grep -oP '"\K[\w-]+(?=(\.md)?")' server/src/console/runbooks.rs |
+            sed 's,.*,docs/&.md,')
+        list_files "${pages[@]}"
+        ;;
+    @*) fail "there is no group of inputs $1" ;;
+    *) list_files "$1" ;;
+    esac
+}
 
 # list_inputs GATE: prints the mode, hash and name of each file that the gate depends on.
 list_inputs() {
-    case $1 in
-    simulator_tests | sweep* | profiles | determinism | fresh_seeds | exhaust | mutants | coverage)
-        list_files .cargo '.ci/*.sh' .ci/run '*Cargo.toml' Cargo.lock core runtime/storage sim
-        return
-        ;;
-    esac
-    list_files "${rarely_read[@]/#/:!}"
-    case $1 in
-    # The tests check references to every page, and the console serves many.
-    manual | tests | manual_examples | console | install | released_scripts | machines_*)
-        list_files "${rarely_read[@]}"
-        ;;
-    workspace_tests) list_files docs/{embedding,test-server}.md ;;
-    runner) list_files docs/contributing.md ;;
-    dist | dist_full) list_files docs/kubernetes.md ;;
-    follow) list_files docs/migrating-from-etcd.md ;;
-    health) list_files docs/releases.md ;;
-    encryption) list_files docs/security.md ;;
-    life) list_files docs/{production,security,membership,incidents,standby,releases}.md ;;
-    recipes) list_files docs/{clients,recipes}.md ;;
-    released_tests) list_files .ci/released-failures.txt ;;
-    instructions) list_files benches/instructions.txt ;;
-    esac
+    local input inputs
+    read -ra inputs <<<"${inputs_of[$1]:?}"
+    for input in "${inputs[@]}"; do
+        list_input "$input"
+    done
+}
+
+# list_code GATE: prints the gate's row and the shell code that it can reach. So the fix of one
+# gate's function outdates no other.
+list_code() {
+    awk -v "gate=$1" -f .ci/reachable.awk .ci/run .ci/*.sh
 }
 
 # Each worker has one of its own.
@@ -59,6 +69,7 @@ list_files() {
 list_change_times() {
     # A file that has just been deleted prints an error instead, which differs from its time too.
     list_inputs "$1" | cut -f 2 | sort -u | xargs -d '\n' stat --printf '%n\t%z\n' -- 2>&1 || true
+    printf '.ci\t%s\n' "$(list_code "$1" | sha256sum)"
 }
 
 # Prints the variables that select other cases, programs or compiler settings than the usual ones.
@@ -80,7 +91,8 @@ overrides=$(list_overrides)
 # result_directory GATE: prints the directory for the gate's inputs, as of the last `scan_tree`.
 result_directory() {
     local hash
-    hash=$({ rustc --version && echo "$overrides" && list_inputs "$1"; } | sha256sum) || return
+    hash=$({ rustc --version && echo "$overrides" && list_code "$1" && list_inputs "$1"; } |
+        sha256sum) || return
     echo "target/ci/$1/${hash:0:20}"
 }
 

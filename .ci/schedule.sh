@@ -57,6 +57,7 @@ time_gate() {
     local TIMEFORMAT='%0R %0U %0S' outcome=passed wall user system
     { time nice -n "${niceness:-0}" bash .ci/run --gate "$1" "$scratch" 2>&1; } 2>"$2" ||
         outcome=FAILED
+    [ ! -e "$scratch/$1.unchecked" ] || outcome=unchecked
     # If a signal ended the gate, the shell's message comes before the times.
     read -r wall user system < <(tail -n 1 "$2")
     echo "$outcome $wall $((user + system))" >"$2"
@@ -183,10 +184,9 @@ last_failure() {
     [ -e "${logs[-1]}" ] && echo "${logs[-1]}"
 }
 
-# list_results GATE...: fails unless all have passed. A line `not checked: …` of a log is shown even
-# if its gate passed.
+# list_results GATE...: fails unless all have passed.
 list_results() {
-    local row='%-24s %-10s %8s %8s%s\n' gate passed=0 outcome wall cpu remark failure
+    local row='%-24s %-11s %8s %8s%s\n' gate passed=0 unchecked=0 outcome wall cpu remark failure
     # shellcheck disable=SC2059 # The format is the constant above.
     printf "$row" gate result 'wall (s)' 'CPU (s)' ''
     for gate in "$@"; do
@@ -197,14 +197,21 @@ list_results() {
             outcome=unfinished
         fi
         [ "$outcome" != passed ] || passed=$((passed + 1))
+        if [ "$outcome" = unchecked ]; then
+            outcome='not checked' unchecked=$((unchecked + 1))
+            remark=$(sed -n 's/^not checked: //p' "$scratch/$gate.gate/log")
+        fi
         if [ "$outcome" != FAILED ] && failure=$(last_failure "$gate"); then
             remark+="${remark:+, }but FAILED before on this tree: $failure"
         fi
         # shellcheck disable=SC2059
         printf "$row" "$gate" "$outcome" "$wall" "$cpu" "${remark:+  $remark}"
     done
-    grep -ash '^not checked: ' "$scratch"/*.gate/log || true
     [ -z "$overrides" ] || printf 'These results hold only with:\n%s\n' "$overrides"
-    ((passed == $#)) || fail "== $(($# - passed)) of $# gates have not passed"
+    ((passed + unchecked == $#)) || fail "== $(($# - passed)) of $# gates have not passed"
+    if ((unchecked > 0)); then
+        echo "== $passed of $# gates have passed, and $unchecked could not be checked" >&2
+        exit 2
+    fi
     echo "== all $# gates have passed"
 }

@@ -1,120 +1,76 @@
 # shellcheck shell=bash
-# Which gates belong to which tier, and which of them run side by side. Each tier includes the one
-# before it. The gate `runner` checks that every gate is listed here exactly once.
-# shellcheck disable=SC2034 # .ci/run and its test read these lists.
+# Reads the table of gates, and decides which of a tier's gates run side by side.
+#
+# | Lane        | Its gates                                                               |
+# |-------------|-------------------------------------------------------------------------|
+# | `static`    | Need no build, and run beside it                                        |
+# | `build`     | Compiles the programs and tests, so that no other gate counts that time |
+# | `tests`     | Run in turn, before any other servers start                             |
+# | `simulator` | Need only CPU time, and fill the tests' idle time at the lowest priority |
+# | `checks`    | The same, but hold cargo's lock on target/debug                         |
+# | `servers`   | Start servers and mostly wait, so several run at once                   |
+# | `alone`     | Keep all cores busy, or need an idle machine                            |
 
-quick_tier=(format tests simulator_tests lint)
-
-# These need no build, and run beside it.
-static_gates=(format mutants_apply test_tiers lint_scripts lint_go lint_javascript manual runner)
-
-# These need only CPU time, and hold cargo's lock on target/debug.
-checking_gates=(lint released_api)
-
-# These start servers and mostly wait, so several run at once. The longest come first.
-server_gates=(kubernetes process_faults conformance v3_differential browser)
 server_jobs=${QUORATE_CI_JOBS:-2}
 
-landing_tier=(
-    "${static_gates[@]}"
-    build
-    tests
-    simulator_tests
-    workspace_tests
-    sweep
-    "${checking_gates[@]}"
-    "${server_gates[@]}"
-)
+all_gates=()
+declare -A tier_of lane_of inputs_of command_of
 
-# These need only CPU time too.
-release_checking_gates=(rustdoc dependencies semver oldest_rust)
-release_simulator_gates=(determinism sweep_full profiles fresh_seeds exhaust mutants)
+# row NAME TIER LANE INPUT... -- COMMAND...: no word may contain a space.
+row() {
+    local rest=" ${*:4}"
+    [ -z "${tier_of[$1]:-}" ] || fail "the gate $1 has two rows"
+    [[ $2 =~ ^(quick|landing|release|tool)$ && $rest == ?*' -- '?* &&
+        $3 =~ ^(static|build|tests|simulator|checks|servers|alone)$ ]] || fail "invalid row: $*"
+    all_gates+=("$1")
+    # shellcheck disable=SC2034 # results.sh and .ci/run read the last two.
+    tier_of[$1]=$2 lane_of[$1]=$3 inputs_of[$1]=${rest%% -- *} command_of[$1]=${rest#* -- }
+}
 
-release_server_gates=(
-    life
-    dist
-    file_faults
-    process_faults_full
-    kubernetes_outages
-    migration
-    console
-    v3_clients
-    client_trouble
-    kubernetes_runbook
-    follow
-    permissions
-    networks
-    standby
-    small_disks
-    corruption
-    monitoring
-    etcdctl
-    etcdctl_v3
-    etcd_import
-    published_clients
-    discovery
-    manual_examples
-    recipes
-    v3_import
-    continuous_backup
-    certificate_chains
-    cross_site
-    http3
-    tracing
-    encryption
-)
+# list_gates TIERS [LANE]: TIERS is a pattern, such as `quick|landing`.
+list_gates() {
+    local name
+    for name in "${all_gates[@]}"; do
+        [[ ! ${tier_of[$name]} =~ ^($1)$ || ${lane_of[$name]} != "${2:-${lane_of[$name]}}" ]] ||
+            echo "$name"
+    done
+}
 
-machine_gates=(machines_{systemd,systemd_257,containers,kubelet})
+# start_lanes NICENESS TIERS LANE...: starts a worker for the gates of these lanes.
+start_lanes() {
+    local lane gates
+    mapfile -t gates < <(for lane in "${@:3}"; do list_gates "$2" "$lane"; done)
+    start_worker "$1" "${gates[@]}"
+}
 
-# Each of these runs alone, because it keeps all cores busy or needs an idle machine.
-release_exclusive_gates=(
-    stress
-    health
-    upgrade
-    released_tests
-    released_scripts
-    upgrade_from_{9cb0e16a,5c324b6d,31e47ec0,b0e18c17,0c427947,db3e498}
-    instructions
-    greedy
-    kubernetes_migration
-    "${machine_gates[@]}"
-    install
-)
+# run_lane TIERS LANE: returns when its gates have ended. Other workers continue.
+run_lane() {
+    local gates
+    mapfile -t gates < <(list_gates "$@")
+    run_in_turn "${gates[@]}"
+}
 
-release_tier=(
-    "${landing_tier[@]}"
-    "${release_checking_gates[@]}"
-    "${release_simulator_gates[@]}"
-    "${release_server_gates[@]}"
-    "${release_exclusive_gates[@]}"
-)
-
-# These run only when named. docs/contributing.md says what each is for.
-tool_gates=(
-    coverage
-    {corruption,file_faults,client_trouble,bursts,v3,dist}_full
-    console_large
-    btrfs
-    arm64
-    dist_arm64
-    macos
-)
+start_server_workers() {
+    for _ in $(seq "$server_jobs"); do
+        start_lanes 0 "$1" servers
+    done
+}
 
 run_quick() {
-    start_worker 0 tests simulator_tests
-    start_worker 19 format lint
+    start_lanes 0 quick tests simulator
+    start_lanes 19 quick static checks
     await_workers
 }
 
 run_landing() {
-    start_worker 0 "${static_gates[@]}"
-    run_in_turn build
+    local tiers='quick|landing'
+    start_lanes 0 "$tiers" static
+    run_lane "$tiers" build
     if has_passed build; then
-        # Work that needs only CPU time has the lowest priority, and fills the tests' idle time.
-        start_worker 19 simulator_tests sweep
-        run_in_turn tests workspace_tests
-        start_worker 19 "${checking_gates[@]}"
-        start_server_workers "${server_gates[@]}"
+        start_lanes 19 "$tiers" simulator
+        run_lane "$tiers" tests
+        start_lanes 19 "$tiers" checks
+        start_server_workers "$tiers"
     fi
     await_workers
 }
@@ -122,14 +78,8 @@ run_landing() {
 run_release() {
     run_landing
     has_passed build || return 0
-    start_worker 19 "${release_simulator_gates[@]}" "${release_checking_gates[@]}"
-    start_server_workers "${release_server_gates[@]}"
+    start_lanes 19 release simulator checks
+    start_server_workers release
     await_workers
-    run_in_turn "${release_exclusive_gates[@]}"
-}
-
-start_server_workers() {
-    for _ in $(seq "$server_jobs"); do
-        start_worker 0 "$@"
-    done
+    run_lane release alone
 }

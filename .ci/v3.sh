@@ -160,7 +160,7 @@ gate_recipes() {
     export CGO_ENABLED=0 GO111MODULE=off GOFLAGS='' GOPATH=$tools/go-client-3.5/usr/share/gocode
     cached go-1.26 from_conda go=1.26
     cached go-client-3.5 go_sources_from_debian trixie golang-etcd-server-dev
-    need_python 'ruff>=0.14,<0.15' 'mypy>=1.18,<2'
+    need_python_linters
     need_python etcd3==0.12.0 'protobuf<3.21' 'tenacity<7'
     need npm npm
     cached npm-etcd3-1.1.2 from_npm etcd3@1.1.2
@@ -242,8 +242,8 @@ migrate() {
     return "$status"
 }
 
-# swap ARGUMENT...: runs swap.py with etcd 3.5.
-swap() {
+# swap_in_place ARGUMENT...: runs swap.py with etcd 3.5.
+swap_in_place() {
     cached etcd-sid from_debian sid etcd-server etcd-client
     timeout 1200 "$interop/etcd/swap.py" "$quorate" "$tools/etcd-sid/usr/bin/etcd" "$@"
 }
@@ -253,7 +253,7 @@ gate_migration() {
     need_server
     isolate
     migrate
-    swap --seeds 2
+    swap_in_place --seeds 2
 }
 
 # with_old_and_new_etcd TEST ARGUMENT...: runs a test with etcd 3.4 and 3.5 at once.
@@ -358,6 +358,6 @@ gate_v3_full() {
         timeout 1800 "$interop/$test.py" "$quorate"
     done
     migrate --seeds 6
-    swap --seeds 20
+    swap_in_place --seeds 20
     with_old_and_new_etcd etcd/permissions.py --seeds 20
 }

@@ -19,14 +19,32 @@ fake_gate() {
     echo "$gate" >>target/ran
     [ ! -e "target/$gate.sh" ] || source "target/$gate.sh"
 }
-for name in $(compgen -A function gate_); do eval "$name() { fake_gate; }"; done
+for name in "${all_gates[@]}"; do command_of[$name]=fake_gate; done
 """
 QUICK = {"format", "tests", "simulator_tests", "lint"}
+TIERS = {"quick": "quick", "landing": "quick|landing", "release": "quick|landing|release"}
 
 
-def listed(name):
-    script = f'source .ci/tiers.sh; echo "${{{name}[@]}}"'
-    return subprocess.check_output(["bash", "-c", script], cwd=ROOT, text=True).split()
+def shell(script):
+    scripts = "".join(f"source .ci/{it}.sh; " for it in ["lib", "results", "tiers", "gates"])
+    return subprocess.check_output(["bash", "-ec", scripts + script], cwd=ROOT, text=True)
+
+
+def listed(tier, lane=""):
+    return shell(f"list_gates '{TIERS.get(tier, tier)}' {lane}").split()
+
+
+def with_imports(script):
+    """The script and the files of server/tests that it imports, directly or not."""
+    found, pending = set(), [script]
+    while pending:
+        path = pending.pop()
+        if path.is_file() and path not in found:
+            found.add(path)
+            for module in re.findall(r"(?m)^(?:from|import) ([\w.]+)", path.read_text()):
+                name = module.replace(".", "/") + ".py"
+                pending += [path.parent / name, ROOT / "server/tests" / name]
+    return {str(it.relative_to(ROOT)) for it in found}
 
 
 def wait_until(condition):
@@ -43,25 +61,51 @@ def is_running(pid):
         return False
 
 
-class Tiers(unittest.TestCase):
-    def test_every_gate_is_in_a_tier_or_is_a_documented_tool(self):
+class Table(unittest.TestCase):
+    def test_every_gate_function_has_a_row(self):
         scripts = "".join(path.read_text() for path in ROOT.glob(".ci/*.sh"))
-        defined = re.findall(r"^gate_(\w+)\(\)", scripts, re.MULTILINE)
-        self.assertCountEqual(listed("release_tier") + listed("tool_gates"), defined)
-        self.assertLess(set(listed("quick_tier")), set(listed("landing_tier")))
+        defined = re.findall(r"^(gate_\w+)\(\)", scripts, re.MULTILINE)
+        named = re.findall(r"\bgate_\w+", shell('echo "${command_of[@]}"'))
+        self.assertCountEqual(named, defined)
+
+    def test_every_tool_is_documented(self):
         manual = (ROOT / "docs/contributing.md").read_text()
         tools = manual.split("# Tools\n")[1].split("\n#")[0]
-        self.assertEqual([it for it in listed("tool_gates") if f"`{it}`" not in tools], [])
+        self.assertEqual([it for it in listed("tool") if f"`{it}`" not in tools], [])
+
+    def test_every_input_exists(self):
+        inputs = set(shell('echo "${inputs_of[*]}"').split())
+        script = "".join(f"; list_input '{it}' | grep . >/dev/null || echo '{it}'" for it in inputs)
+        self.assertEqual(shell(f"scan_tree{script}"), "")
+
+    def test_the_scripts_that_a_gate_names_are_among_its_inputs(self):
+        each = 'list_code "$it"; echo @@; list_inputs "$it" | cut -f 2; echo @@'
+        gates = listed("release")
+        parts = shell(f"scan_tree; for it in {' '.join(gates)}; do {each}; done").split("@@\n")
+        checked = set()
+        for gate, code, inputs in zip(gates, parts[0::2], parts[1::2], strict=False):
+            code = re.sub(r"\$(interop|i)/", "server/tests/interop/", code)
+            code = re.sub(r"\$t/", "server/tests/", code)
+            code = re.sub(r"with_old_and_new_etcd (?=\w+/)", "server/tests/interop/", code)
+            code = re.sub(r"in_guest (\w+)", r"server/tests/dist/\1.py", code)
+            names = re.findall(r"(?<![\w/])(?:server/tests|benches)/[\w./-]+", code)
+            files = set().union(*(with_imports(ROOT / name) for name in names))
+            # That gate runs the scripts of the release's tree.
+            if gate != "released_scripts":
+                self.assertEqual(files - set(inputs.split()), set(), gate)
+            checked |= files
+        self.assertGreater(len(checked), 50)
 
 
 class Runs(unittest.TestCase):
     def setUp(self):
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
         shutil.copytree(ROOT / ".ci", self.root / ".ci")
-        self.append(".ci/tiers.sh", FAKE_GATES)
+        self.append(".ci/gates.sh", FAKE_GATES)
         self.append(".gitignore", "/target")
         for name in ["core/src/lib.rs", "server/src/lib.rs", "docs/recipes.md", "target/ran"]:
             self.append(name, "")
+        self.append("server/src/console/runbooks.rs", '"undo.md",')
         for program, script in [("rustc", "echo 1.0"), ("cargo", "echo cargo >>target/ran")]:
             self.append(f"target/bin/{program}", f"#!/bin/sh\n{script}").chmod(0o755)
         self.environment = {
@@ -101,7 +145,7 @@ class Runs(unittest.TestCase):
     def not_passed(self, tier):
         done = self.execute(".ci/run", tier, "--status")
         passed = re.findall(r"^(\w+) +passed +\d+ +\d+$", done.stdout, re.MULTILINE)
-        others = set(listed(f"{tier}_tier")) - set(passed)
+        others = set(listed(tier)) - set(passed)
         self.assertEqual(done.returncode, 1 if others else 0)
         return others
 
@@ -120,20 +164,54 @@ class Runs(unittest.TestCase):
 
     def test_a_killed_release_continues_and_an_edit_outdates_only_its_readers(self):
         self.interrupt("release", "instructions", signal.SIGKILL)
-        release = listed("release_tier")
+        release = listed("release")
         rest = set(release[release.index("instructions") :])
         self.assertEqual(self.not_passed("release"), rest)
         self.assertEqual(self.run_gates("release"), rest)
 
-        self.append("docs/recipes.md", "edited")
-        readers = {"manual", "tests", "manual_examples", "recipes", "console", "install"}
-        readers |= {"released_scripts", *listed("machine_gates")}
-        self.assertEqual(self.not_passed("release"), readers)
-        self.append("server/src/lib.rs", "edited")
-        simulator = {"simulator_tests", "sweep", *listed("release_simulator_gates")}
-        self.assertEqual(self.not_passed("release"), set(release) - simulator)
-        self.append("core/src/lib.rs", "edited")
-        self.assertEqual(self.not_passed("release"), set(release))
+        everything = {"lint_scripts", "manual", "tests", "rehearsal"}
+        pages = {"life", "machines_systemd", "machines_systemd_257", "machines_kubelet"}
+        compiling = {"format", "test_tiers", "build", "workspace_tests", "rustdoc", "dependencies"}
+        simulator = {"mutants_apply", *listed("release", "simulator")}
+        without_rust = {"lint_go", "lint_javascript", "runner", "advisories"}
+        edits = {
+            "docs/recipes.md": everything | pages | {"manual_examples", "recipes"},
+            "docs/undo.md": everything | pages | {"manual_examples", "console", "released_scripts"},
+            "server/tests/interop/patroni/dcs.py": everything | {"runner", "v3_clients"},
+            "fuzz/src/lib.rs": everything | compiling | {"lint", "released_api"},
+            "server/src/lib.rs": set(release) - without_rust - simulator,
+            "server/new/src/lib.rs": set(release) - without_rust - simulator,
+            "core/src/lib.rs": set(release) - without_rust,
+        }
+        for name, readers in edits.items():
+            self.append(name, "edited")
+            self.assertEqual(self.not_passed("release"), readers, name)
+            self.execute("sh", "-c", "git checkout . && git clean -fd").check_returncode()
+
+    def test_an_edit_of_a_function_or_a_row_outdates_the_gates_that_reach_it(self):
+        gates = ["recipes", "tracing", "health"]
+        edits = [
+            (".ci/v3.sh", "gate_tracing() {", "\n    # A comment.", set()),
+            (".ci/v3.sh", "gate_tracing() {", "\n    :", {"tracing"}),
+            (".ci/v3.sh", "from_npm() {", "\n    :", {"recipes"}),
+            (".ci/gates.sh", "-- gate_health", " argument", {"health"}),
+            (".ci/v3.sh", "interop=server/tests/interop", "/.", set(gates)),
+        ]
+        for name, place, addition, outdated in edits:
+            self.run_gates(*gates)
+            path = self.root / name
+            path.write_text(path.read_text().replace(place, place + addition))
+            rows = self.execute(".ci/run", *gates, "--status").stdout
+            self.assertEqual(set(re.findall(r"(?m)^(\w+) +not run", rows)), outdated, place)
+
+    def test_a_gate_that_could_not_check_has_not_passed(self):
+        self.append("target/lint.sh", "not_checked the database is missing")
+        self.assertEqual(self.run_gates("quick", status=2), QUICK)
+        self.assertEqual(self.run_gates("quick", status=2), {"lint"})
+        self.run_gates("quick", "--status", status=2)
+        self.assertRegex(self.output, r"lint +not checked .* the database is missing")
+        self.append("target/format.sh", "false")
+        self.run_gates("lint", "format", status=1)
 
     def test_a_signal_stops_the_gates_of_a_tier_and_named_ones(self):
         for name, how in itertools.product(["quick", "tests"], [signal.SIGTERM, signal.SIGKILL]):
