@@ -50,3 +50,59 @@ gate_dist_full() {
     server/dist/build
     test_artifacts target/dist 'packages --optimized' kubeadm chart chart_upgrade
 }
+
+# unpack_crates DIRECTORY: unpacks its crates in $scratch, and sets $patches to the options with
+# which cargo takes them for those of the registry.
+unpack_crates() {
+    local file crate
+    patches=()
+    for file in "$1"/*.crate; do
+        crate=${file##*/} && crate=${crate%-[0-9]*}
+        mkdir "$scratch/$crate"
+        tar -xmf "$file" -C "$scratch/$crate" --strip-components 1
+        patches+=(--config "patch.crates-io.$crate.path='$scratch/$crate'")
+    done
+}
+
+# list_release_profiles ARGUMENT...: prints how an install would compile each of our crates.
+list_release_profiles() {
+    RUSTC_BOOTSTRAP=1 cargo build --release -Zunstable-options --unit-graph "$@" |
+        jq -r '.units[] | select(.target.name | startswith("quorate")) |
+            "\(.target.name) \(.profile | [.opt_level, .overflow_checks])"' | sort
+}
+
+# Makes a release from the debug programs. Then it installs quorate from the Debian package, the
+# crates and a git URL, outside the checkout, and tries each copy.
+gate_rehearsal() {
+    need dpkg-shlibdeps dpkg-dev
+    need umoci umoci
+    need curl curl
+    need jq jq
+    need_server
+    local out=$scratch/release checkout=$PWD patches crate programs
+    local options=("${dev_profile[@]:?}" --config profile.dev.package.quorate-core.opt-level=0)
+    server/dist/release --output "$out" "$(dpkg --print-architecture)=$(dirname "$quorate")"
+    # The installations overwrite the programs in target/debug.
+    rm -f "${run_directory:?}"/*.built
+    cd "$out" || exit
+    sha256sum --check --quiet SHA256SUMS
+    diff <(ls -I SHA256SUMS) <(cut -d ' ' -f 3 SHA256SUMS) || fail "a file has no checksum"
+
+    cd "$scratch" || exit
+    unpack_crates "$out"
+    dpkg-deb --extract "$out"/*.deb from-deb
+    cargo install --locked --debug "${options[@]}" --root from-crates --path quorate "${patches[@]}"
+    cargo install --locked --debug "${options[@]}" --root from-git --git "file://$checkout" quorate
+    for programs in from-{deb/usr,crates,git}/bin; do
+        "$checkout/.ci/smoke" "$programs"
+    done
+    for crate in quorate quorate-sim; do
+        list_release_profiles --manifest-path "$crate/Cargo.toml" "${patches[@]}" >packaged
+        list_release_profiles --manifest-path "$checkout/Cargo.toml" --package "$crate" |
+            diff - packaged || fail "the package of $crate has another profile than the checkout"
+    done
+    # `quorate` depends on all other crates.
+    for crate in quorate-sim quorate-testing; do
+        cargo check "${options[@]}" --manifest-path "$crate/Cargo.toml" "${patches[@]}"
+    done
+}
