@@ -78,6 +78,10 @@ impl Connection {
         !self.is_guest && self.requests - self.lasting >= BURST_REQUESTS
     }
 
+    pub(super) const fn has_burst_upload(&self) -> bool {
+        self.is_bursting() && self.upload_bytes > 0
+    }
+
     /// Whether it has no more brief calls than go on in a full budget.
     pub(super) const fn has_few_calls(&self) -> bool {
         self.has_allowance && self.requests - self.lasting <= UNHELD_CALLS

@@ -9,6 +9,7 @@
 //! | 12 | Any |
 //! | 12.5 | Any charge of a connection that holds little |
 //! | 13 | A keepalive stream, or any charge of a user or address with under half of the budget |
+//! | 13 | An upload of up to 1/32 of the budget, if its connection bursts and has one in progress |
 //! | 13.5 | A keepalive stream of a connection that has had one before |
 //! | 14 | A new connection; a request or message of up to 1/32 of the budget |
 //! | 15 | A login or probe; one upload, and the rest of those that have begun |
@@ -70,6 +71,8 @@ impl<H: Clone, W> Admission<H, W> {
             let level = match is_large_message {
                 true if !was_granted_recently => 15,
                 true if is_modest => 13,
+                // The further uploads of a burst must leave memory for other clients' requests.
+                false if kind == ChargeKind::Upload && connection.has_burst_upload() => 13,
                 // An unlock must get past the locks that wait for its memory.
                 false if is_tiny && connection.is_established && connection.has_few_calls() => 15,
                 true | false => 14,

@@ -1,4 +1,4 @@
-//! Tests of whom a waiting charge or an overdraft evicts.
+//! Tests of which charges wait, and whom a waiting charge or an overdraft evicts.
 
 use alloc::vec::Vec;
 
@@ -18,6 +18,24 @@ fn a_new_connection_waits_while_another_clients_overdraft_is_evicted() {
     admission.close(now, response);
     let is_granted = |output: &_| matches!(output, AdmissionOutput::Granted(()));
     assert!(admission.poll(now).iter().any(is_granted));
+}
+
+#[test]
+fn the_uploads_of_a_burst_leave_memory_for_another_clients_upload() {
+    const MIB: usize = 1 << 20;
+    let now = Instant::default();
+    let mut admission = Admission::<(), ()>::new(128 * MIB, Duration::ZERO);
+    let [reader, burst, other] = ["reader", "burst", "other"].map(|address| {
+        let connection = admission.open_connection(now, &address.into(), ());
+        admission.trust(connection, None);
+        connection
+    });
+    admission.force(reader, 96 * MIB);
+    let uploads = [(); 32].map(|()| admission.open_request(burst, ()));
+    let is_granted = |id: &AccountId| admission.take(now, *id, ChargeKind::Upload, MIB);
+    assert_eq!(uploads.into_iter().filter(is_granted).count(), 8);
+    let upload = admission.open_request(other, ());
+    assert!(admission.take(now, upload, ChargeKind::Upload, MIB));
 }
 
 #[test]

@@ -143,7 +143,7 @@ impl Drill {
             for (call, arrived) in connection.backlog.drain(..calls.min(waiting)) {
                 self.admission
                     .release(account, BACKLOG_HEAD_BYTES + arrived);
-                self.open(client, account, call, arrived)?;
+                self.open(client, (account, allowance.stream_bytes), call, arrived)?;
             }
         }
         self.fill_backlog(&mut connection, self.clients[client].link_bytes);

@@ -66,10 +66,13 @@ impl Drill {
     pub(super) fn open(
         &mut self,
         client: usize,
-        connection: AccountId,
+        (connection, window): (AccountId, usize),
         call: Call,
         arrived: usize,
     ) -> Verdict {
+        // A stream that has used up its window in the backlog has no place on the link.
+        let is_window_shut =
+            (window..call.bytes()).contains(&arrived) && !self.clients[client].is_proxy;
         let id = self.admission.open_request(connection, ());
         let length = matches!(call, Call::Get(_)).then_some(0);
         let prepaid = self.admission.charge_head(self.now, id, HEAD_BYTES, length);
@@ -82,14 +85,16 @@ impl Drill {
             since: self.now,
             moved: arrived,
             buffered: arrived,
-            is_window_shut: false,
+            is_window_shut,
             place: None,
             claim: None,
         };
         self.streams.insert(id, stream);
         let mut kind = ChargeKind::Brief;
         match call {
-            Call::Put(bytes) if arrived < bytes => self.join_link(id, Direction::Input),
+            Call::Put(bytes) if arrived < bytes && !is_window_shut => {
+                self.join_link(id, Direction::Input);
+            }
             Call::Put(_) | Call::Get(_) => {}
             Call::Lasting => {
                 // Every other client renews leases.
