@@ -508,15 +508,20 @@ impl Segments {
     /// Deletes all segments, including any that are not listed.
     fn clear(&mut self) {
         self.list.clear();
-        (self.open, self.end) = (None, None);
-        let names = self.disk.names(&self.directory).into_iter().flatten();
-        for path in names
-            .filter(|it| it != REQUESTED)
-            .map(|it| self.directory.join(it))
-        {
+        self.end = None;
+        let open = self.open.take();
+        let names = self.disk.names(&self.directory);
+        let mut is_empty = names.is_ok();
+        for name in names.into_iter().flatten().filter(|it| it != REQUESTED) {
+            let path = self.directory.join(name);
             if let Err(error) = self.disk.remove_file(&path) {
                 error!(path = %path.display(), %error, "cannot delete a retained log file");
+                is_empty = false;
             }
+        }
+        // The next start lists what is left again, and syncs only the newest segment.
+        if let Some(open) = open.filter(|_| !is_empty) {
+            let _ = open.sync_data();
         }
         let _ = self.disk.sync_directory(&self.directory);
     }
@@ -533,7 +538,7 @@ mod tests {
 
     use super::*;
     use crate::os::Os;
-    use crate::testing::{Corruption, Scratch};
+    use crate::testing::{Corruption, DiskSpace, Scratch};
 
     fn open(directory: &Path, cluster_id: u64, bytes_max: u64) -> BackupLog {
         let directory = directory.join("log");
@@ -586,6 +591,21 @@ mod tests {
         assert_eq!(indexes(&log, 4), [5, 6, 7, 8]);
         assert!(log.read(0, false).is_none());
         assert!(open(directory.path(), 8, 1 << 20).read(1, false).is_none());
+    }
+
+    #[test]
+    fn a_segment_that_may_outlive_its_deletion_is_synced() {
+        let (directory, space) = (Scratch::new(), DiskSpace::default());
+        let log = BackupLog::open(directory.path().join("log"), 7, None, &space.disk());
+        log.request().unwrap();
+        log.push(batch(2..=4));
+        log.flush(false, false);
+        let mut files = lock(&log.files);
+        assert!(!space.has_synced(&files.path(1)));
+        // Not even root can remove a directory as a file.
+        fs::create_dir(files.path(0)).unwrap();
+        files.clear();
+        assert!(space.has_synced(&files.path(1)));
     }
 
     #[test]

@@ -6,7 +6,7 @@
     reason = "only tests use this"
 )]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -177,7 +177,6 @@ impl Corruption {
     }
 }
 
-type Reads = Arc<Mutex<BTreeMap<PathBuf, u64>>>;
 type AvailableBytes = dyn Fn() -> u64 + Send + Sync;
 
 /// The operating system's file system, with the free space that a test chooses.
@@ -188,7 +187,8 @@ pub struct DiskSpace {
     is_scarce: Arc<AtomicBool>,
     denies_lookups: Arc<AtomicBool>,
     available: Arc<OnceLock<Box<AvailableBytes>>>,
-    reads: Reads,
+    reads: Arc<Mutex<BTreeMap<PathBuf, u64>>>,
+    synced: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
 impl DiskSpace {
@@ -203,6 +203,11 @@ impl DiskSpace {
     /// The bytes that were read from each file since the last call, except by the table store.
     pub fn take_reads(&self) -> BTreeMap<PathBuf, u64> {
         std::mem::take(&mut self.reads.lock().expect("not poisoned"))
+    }
+
+    /// Whether `sync_data` was called for the file.
+    pub fn has_synced(&self, path: &Path) -> bool {
+        self.synced.lock().expect("not poisoned").contains(path)
     }
 
     pub fn set_has_space(&self, has_space: bool) {
@@ -237,8 +242,8 @@ impl FileSystem for DiskSpace {
         if mode == Mode::Truncate {
             fail_if(&self.is_full)?;
         }
-        let (file, reads) = (Os.open(path, mode)?, Arc::clone(&self.reads));
-        Ok(Box::new(CountedFile(file, path.to_owned(), reads)))
+        let file = Os.open(path, mode)?;
+        Ok(Box::new(CountedFile(file, path.to_owned(), self.clone())))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
@@ -304,11 +309,11 @@ impl FileSystem for DiskSpace {
 }
 
 #[derive(Debug)]
-struct CountedFile(Box<dyn disk::File>, PathBuf, Reads);
+struct CountedFile(Box<dyn disk::File>, PathBuf, DiskSpace);
 
 impl disk::File for CountedFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let mut reads = self.2.lock().expect("not poisoned");
+        let mut reads = self.2.reads.lock().expect("not poisoned");
         *reads.entry(self.1.clone()).or_default() += buffer.len() as u64;
         self.0.read_at(buffer, offset)
     }
@@ -338,6 +343,7 @@ impl disk::File for CountedFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        (self.2.synced.lock().expect("not poisoned")).insert(self.1.clone());
         self.0.sync_data()
     }
 
