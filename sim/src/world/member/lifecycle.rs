@@ -294,6 +294,7 @@ impl Simulation {
                 {
                     self.ctx.faults.record_and_count(fault, place, incarnation);
                     self.nodes[node_index].impaired = true;
+                    self.storages[node_index].had_corrupt_log = true;
                 }
             }
         }

@@ -83,7 +83,7 @@ pub(super) struct Storage {
     evictable_through: V2Index,
     /// The v2 index at which it last started with lost values in its open slice.
     lost_through: V2Index,
-    /// Whether it has ever started on a corrupt log.
+    /// Whether a fault has ever corrupted its log.
     pub(super) had_corrupt_log: bool,
     fault: Option<FileFault>,
     /// A copy of the volume, for a later rollback (P8).
