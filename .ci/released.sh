@@ -120,6 +120,9 @@ build_last_release() {
     local old_tree=$1/tree name program
     need jq jq
     unpack_release
+    # This test compares `--version` with that of the tested package, which is today's.
+    sed -i 's/env!("CARGO_PKG_VERSION")/\&std::env::var("TESTED_VERSION").unwrap()/' \
+        "$old_tree/server/tests/smoke/process.rs"
     # Core has a test `it` too. Many tests run a server in their own process, and need some speed.
     old_cargo build --workspace --exclude quorate-core-testing --test it --test smoke \
         --bin process-faults --example trouble_client \
@@ -188,7 +191,8 @@ gate_upgrade_from_earlier() {
 enter_released_tests() {
     # The old programs may be hard links to files in the build directory.
     cp --remove-destination "$quorate"{,ctl} "$old_programs/tree/target/debug"
-    export QUORATE_BINARY=target/debug/quorate
+    TESTED_VERSION=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)
+    export QUORATE_BINARY=target/debug/quorate TESTED_VERSION
     unset CARGO_TARGET_DIR
     cd "$old_programs/tree" || exit
 }

@@ -5,7 +5,10 @@ use std::any::TypeId;
 
 #[expect(unused_imports, reason = "the paths only have to exist")]
 mod released {
+    use quorate::admin::findings::assess as _;
     use quorate::admin::health::is_probe as _;
+    use quorate::admin::purge::PurgeProgress as _;
+    use quorate::admin::status::{LoggedError as _, MemberStatus as _, PeerLink as _, Roles as _};
     use quorate::args::Trust as _;
     use quorate::backup::archive::image::encode as _;
     use quorate::backup::archive::protocol::{
@@ -37,12 +40,21 @@ mod released {
         Outgoing as _, ResponseBody as _, ResumingWatch as _, SendError as _, WatchUpdate as _,
         etcd_index as _, parse_bool as _, parse_bytes as _, parse_duration as _,
     };
-    use quorate::config::Trust as _;
+    use quorate::config::{
+        BODY_BYTES_MAX as _, BootstrapMethod as _, ClientTls as _, Cluster as _,
+        ETCD_3_5_VERSION as _, ETCD_VERSION as _, Extended as _, Hosts as _, Invocation as _,
+        Listen as _, LocalReads as _, LogFormat as _, Options as _, Origins as _, Program as _,
+        ProxyOptions as _, Trust as _, UsageError as _, V3Options as _, doubts as _, parse as _,
+        parse_as as _, parse_members as _,
+    };
+    use quorate::gateway::{Invocation as _, Options as _, Source as _, parse as _};
     use quorate::health::is_probe as _;
     use quorate::load::{
         Api as _, Generator as _, Plan as _, RateSearch as _, Report as _, Target as _,
         Workload as _,
     };
+    use quorate::net::dns::{Dns as _, DnsError as _, Target as _, Targets as _};
+    use quorate::net::listen as _;
     use quorate::proto::alarm_request::AlarmAction as _;
     use quorate::proto::compare::{CompareResult as _, CompareTarget as _, TargetUnion as _};
     use quorate::proto::event::EventType as _;
@@ -89,7 +101,15 @@ mod released {
         UnlockRequest as _, UnlockResponse as _, UserAddOptions as _, WatchCancelRequest as _,
         WatchCreateRequest as _, WatchProgressRequest as _, WatchRequest as _, WatchResponse as _,
     };
+    use quorate::rollout::{Progress as _, Rollout as _};
+    use quorate::server::raise_files as _;
+    use quorate::telemetry::logging::{
+        FlushGuard as _, LogLevel as _, start as _, start_with as _,
+    };
+    use quorate::telemetry::systemd::{is_journal as _, notify as _, print as _};
+    use quorate::usage::{Report as _, RuleUse as _, Space as _, Tally as _};
     use quorate::v2::event_stream::{Reader as _, TYPE as _, Told as _, document as _, event as _};
+    use quorate::v2::headers::AGE_MS as _;
     use quorate::v2::headers::{ETCD_INDEX as _, IDEMPOTENCY_KEY as _, REQUEST as _};
     use quorate_runtime::tls::{
         Checked as _, NameRule as _, PemFile as _, Reloader as _, Renewed as _, Source as _,
