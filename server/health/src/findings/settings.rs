@@ -1,5 +1,5 @@
-//! Reports the [doubtful settings](quorate_config::doubts) of the members, the continuous backup and
-//! the quotas, and what must be equal on all members but is not.
+//! Reports the [doubtful settings](quorate_config::doubts) of the members, the continuous backup
+//! and the quotas, and what must be equal on all members but is not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
