@@ -47,6 +47,8 @@ pub(super) struct Schedule {
     last_tail: Duration,
     /// Whether the checkpoint is so slow that the next will be due before it ends.
     pub(super) is_saturated: bool,
+    /// See [`hurry`](super::hurry).
+    unpaced_until: Instant,
 }
 
 #[derive(Clone, Debug)]
@@ -78,6 +80,7 @@ impl Schedule {
             progress: None,
             last_tail: Duration::ZERO,
             is_saturated: false,
+            unpaced_until: now,
         }
     }
 
@@ -162,6 +165,10 @@ impl Schedule {
         }
     }
 
+    pub(super) fn suspend_pacing(&mut self, until: Instant) {
+        self.unpaced_until = self.unpaced_until.max(until);
+    }
+
     /// The bytes per second at which the backlog stays within `limit`, if the checkpoint is slow.
     /// Call this in every step, since it also times the checkpoint.
     pub(super) fn write_rate(
@@ -181,10 +188,18 @@ impl Schedule {
         if self.in_flight.is_none() {
             progress.keep_alive(now);
         }
-        let estimate = progress.estimate(now, self.election_timeout, self.last_tail)?;
         let limit = limit?;
         let saving = self.in_flight.as_ref().map_or(0, |it| it.bytes);
-        let room = limit.checked_sub(saving.saturating_add(self.bytes))?;
+        let Some(room) = limit.checked_sub(saving.saturating_add(self.bytes)) else {
+            // These writes wait for the limit, and not for pacing. If they suspended it, they would
+            // fill the next backlog too, and the member would never recover.
+            self.unpaced_until = now;
+            return None;
+        };
+        if now < self.unpaced_until {
+            return None;
+        }
+        let estimate = progress.estimate(now, self.election_timeout, self.last_tail)?;
         self.is_saturated = estimate.reaches(self.bytes, self.bytes_max());
         // These bytes make up the next checkpoint, beside which writes need room too. A follower
         // takes more, so that it keeps up with a leader whose checkpoints are about as slow.

@@ -333,7 +333,8 @@ impl Member {
             | MessageBody::Membership(
                 MembershipMessage::Query
                 | MembershipMessage::Removed
-                | MembershipMessage::Reminder(_),
+                | MembershipMessage::Reminder(_)
+                | MembershipMessage::Hurry { .. },
             ) => return,
             MessageBody::VoteReply { granted: true } => {
                 assert_eq!(vote, Some(to), "a granted vote must be durable");

@@ -125,7 +125,7 @@ impl Account {
     }
 
     /// See [`Self::set_timeout`].
-    pub(super) fn client_deadline(&self) -> Option<Instant> {
+    pub(crate) fn client_deadline(&self) -> Option<Instant> {
         self.deadline.get().copied()
     }
 

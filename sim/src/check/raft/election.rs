@@ -302,7 +302,10 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     if let MessageBody::PreVote { .. }
     | MessageBody::PreVoteReply { .. }
     | MessageBody::Membership(
-        MembershipMessage::Query | MembershipMessage::Removed | MembershipMessage::Reminder(_),
+        MembershipMessage::Query
+        | MembershipMessage::Removed
+        | MembershipMessage::Reminder(_)
+        | MembershipMessage::Hurry { .. },
     ) = body
     {
         // These do not carry the sender's current term, and promise nothing.

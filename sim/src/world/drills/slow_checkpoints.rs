@@ -1,5 +1,5 @@
 //! B16: while slow checkpoints progress, no write fails or nears its timeout. Leadership moves
-//! only if the leader's alone are slow.
+//! only if the leader's alone are slow. A burst that fits in the backlog meets its deadline.
 //!
 //! The main simulation paces writes too, but its other faults would excuse their failures.
 
@@ -17,20 +17,24 @@ use crate::rng::Draw;
 const BACKLOG_BYTES: usize = 128 << 10;
 const DURATION: Duration = Duration::from_secs(45);
 const WAIT_MAX: Duration = Duration::from_secs(3);
+/// So many writes with keys of this size nearly fill the backlog.
+const BURST_WRITES: u64 = 100;
+const BURST_KEY_BYTES: usize = 1_000;
+const BURST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn run(mut draw: Draw) -> Verdict {
-    let config = Config {
-        checkpoint_bytes: BACKLOG_BYTES / 4,
-        ..Config::default()
-    };
     // The slow members, as offsets from the leader's index.
     let (members, slow) =
         *draw.pick::<(_, &[_])>(&[(1, &[0]), (3, &[0]), (3, &[1, 2]), (3, &[0, 1, 2])]);
-    let mut cluster = Cluster::with_members(&mut draw, 2 * LATENCY, config, members);
+    let mut cluster = Cluster::with_members(&mut draw, 2 * LATENCY, config(), members);
     cluster.start()?;
     let leader = cluster.leader().expect("the cluster has started");
     for index in slow.iter().map(|offset| (leader + offset) % members) {
         slow_down(&mut cluster, index, &mut draw);
+    }
+    if draw.between(0, 3) == 0 {
+        let member = *draw.pick(&[0, 1, 2]) % members;
+        return burst(&mut cluster, member, true);
     }
     write(&mut cluster, leader)?;
     let has_moved = cluster.leader() != Some(leader);
@@ -38,6 +42,13 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
     ensure(has_moved == must_move, "B16", &[leader], || {
         format!("of {members} members, {slow:?} are slow, and leadership has moved: {has_moved}")
     })
+}
+
+fn config() -> Config {
+    Config {
+        checkpoint_bytes: BACKLOG_BYTES / 4,
+        ..Config::default()
+    }
 }
 
 fn slow_down(cluster: &mut Cluster, index: usize, draw: &mut Draw) {
@@ -84,6 +95,31 @@ fn write(cluster: &mut Cluster, leader: usize) -> Verdict {
     Ok(())
 }
 
+/// One client sends [`BURST_WRITES`] writes with the same deadline. Only two at a time pass the
+/// write window.
+fn burst(cluster: &mut Cluster, member: usize, hurries: bool) -> Verdict {
+    let (start, mut sent, mut done) = (cluster.now, 0, 0);
+    let key = "k".repeat(BURST_KEY_BYTES);
+    if hurries {
+        let time_left = BURST_TIMEOUT / 2;
+        cluster.deliver(member, start + time_left, Input::Hurry { time_left });
+    }
+    while done < BURST_WRITES {
+        while sent < BURST_WRITES.min(done + 2) {
+            sent += 1;
+            let arrival = cluster.now + 20 * LATENCY;
+            cluster.deliver(member, arrival, call(RequestId(sent), put(&key, 0)));
+        }
+        let is_done = |it: &&Output| matches!(it, Output::Reply { result: Ok(_), .. });
+        done += cluster.step()?.1.iter().filter(is_done).count() as u64;
+        let is_in_time = cluster.now.since(start) < BURST_TIMEOUT;
+        ensure(is_in_time, "B16", &[member], || {
+            format!("only {done} writes of a burst that fits in the backlog meet its deadline")
+        })?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use quorate_core::RequestError;
@@ -96,6 +132,24 @@ mod tests {
         for seed in 0..40 {
             let draw = Seed::new(seed).draw(Purpose::Options, 0, 0);
             assert_eq!(run(draw), Ok(()), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_burst_meets_its_deadline_only_if_its_member_hurries() {
+        // The member that gets the burst, and the slow members, as offsets from the leader's index.
+        for (member, slow) in [(0, &[0][..]), (1, &[0]), (0, &[1, 2]), (1, &[0, 1, 2])] {
+            for hurries in [false, true] {
+                let mut draw = Seed::new(0).draw(Purpose::Options, 0, 0);
+                let mut cluster = Cluster::with_config(&mut draw, 2 * LATENCY, config());
+                cluster.start().unwrap();
+                let leader = cluster.leader().unwrap();
+                for offset in slow {
+                    slow_down(&mut cluster, (leader + offset) % 3, &mut draw);
+                }
+                let verdict = burst(&mut cluster, (leader + member) % 3, hurries);
+                assert_eq!(verdict.is_ok(), hurries, "{member} {slow:?}: {verdict:?}");
+            }
         }
     }
 
