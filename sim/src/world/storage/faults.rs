@@ -135,6 +135,9 @@ impl Storages {
         let mut files = storage.files.contents(kind);
         let is_damaged = |path: &PathBuf| storage.damage.iter().any(|it| it.path == *path);
         files.retain(|(path, bytes)| bytes.len() > 1 && !is_damaged(path));
+        // Spare a value file that the collector is still writing. It has no list of its values yet,
+        // so the checkers could not tell which ones are hit.
+        files.retain(|(path, _)| kind == FileKind::History || path.extension().is_none());
         // Spare the files of a snapshot that is not installed yet: it is verified only once.
         let current = storage
             .layout()
