@@ -361,6 +361,30 @@ fn a_corrupt_value_is_restored_from_memory_or_costs_only_its_slices() {
 }
 
 #[test]
+fn a_corrupt_list_hides_no_value_of_another_file() {
+    let member = Member::new();
+    let values = member.tables.values();
+    let reference = |index| ValueRef::new(index, &value(index)).expect("it is small");
+    // The range of the second file's v2 indexes includes that of the first.
+    for indexes in [vec![101], Vec::from_iter((0..200).step_by(2))] {
+        let mut writer = Writer::new(values);
+        for index in indexes {
+            writer.append(reference(index), &value(index));
+        }
+        writer.finish().expect("written");
+    }
+    let newest = values.numbers().pop().expect("there are two");
+    let path = member.path(&format!("tables/values/{newest:010}"));
+    let mut bytes = fs::read(&path).expect("readable");
+    bytes[100 * value(0).len() + 50] ^= 1;
+    fs::write(&path, bytes).expect("writable");
+
+    let located = values.locate_intact(&reference(101)).expect("no I/O error");
+    assert!(located.is_some_and(|it| it.file != newest));
+    assert!(values.is_corrupt(newest));
+}
+
+#[test]
 fn a_slice_with_a_corrupt_value_unpacks_to_no_wrong_byte() {
     let member = member_with_garbage();
     let unpack_all = || {

@@ -268,6 +268,12 @@ impl Values {
                 }
                 // A collection has just deleted the file, so look the value up again.
                 Err(_) if !self.lock().is_indexed(file) => {}
+                // A corrupt list must not hide a value that another file has. A collection would
+                // leave that value unmarked, and delete it.
+                Err(error) if is_corruption(&error) && other.is_some() => {
+                    self.note_corrupt_file(file);
+                    return Ok(other);
+                }
                 Err(error) => return Err(self.failed(file, &error)),
             }
         }
