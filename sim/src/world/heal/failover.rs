@@ -84,7 +84,8 @@ impl Failover {
                 self.crash(cluster, leader, draw)?
             }
             Phase::Crashed(former) => {
-                ensure(self.has_written, "V16", &voters, || {
+                let is_done = self.has_written || new_leader_sends_snapshot(cluster, former);
+                ensure(is_done, "V16", &voters, || {
                     let states = cluster.nodes.describe(&voters);
                     format!("a write still waits {waited:?} after true hints: {states}")
                 })?;
@@ -175,4 +176,19 @@ impl Failover {
         self.has_written = false;
         cluster.send_write_probe(*draw.pick(to));
     }
+}
+
+/// Whether `former` has been replaced by a member that has already trimmed the entries that one of
+/// its followers lacks. A write may then have to wait for the snapshot.
+fn new_leader_sends_snapshot(cluster: &Cluster<'_>, former: usize) -> bool {
+    let mut survivors = cluster.roster.voters();
+    survivors.retain(|&it| it != former);
+    let raft = |node: usize| cluster.nodes[node].running().replica.raft();
+    let leader = cluster.nodes.leader_of(&survivors);
+    leader.is_some_and(|(_, leader)| {
+        let start = raft(leader).log_start().index;
+        survivors
+            .iter()
+            .any(|&it| raft(it).persisted_index() < start)
+    })
 }

@@ -78,25 +78,25 @@ impl Rejoin {
                 .iter()
                 .all(|&it| cluster.checks.has_checkpoints(it));
         // As in production, the space that a member keeps free holds several writes.
-        let headroom = SpaceLimits::new(config, &cluster.ctx.limits, 0).headroom_bytes;
+        let space = SpaceLimits::new(config, &cluster.ctx.limits, 0);
+        let headroom = space.headroom_bytes;
         let value_bytes = VALUE_BYTES_MAX.min(headroom / 4);
         let busy_keys = *draw.pick(&[4, KEYS]);
         // The snapshot needs the old values of the busy keys, and the open slice cannot be evicted.
         let open_slice = settings.slice_bytes.min(settings.history_bytes / 8);
-        // Values that are too small for the value files stay in the tables, where no row is freed
-        // while a snapshot is sent.
+        // No row is freed while a snapshot is sent, and values that are too small for the value
+        // files are in the rows.
+        let kept_rows = TABLE_COPIES * u64::from(TRANSFER_TIMEOUTS) * WRITES_PER_TIMEOUT;
         let is_small = value_bytes < cluster.storages[leader].limits.value_bytes_min as u64;
-        let kept_values = match is_small {
-            true => TABLE_COPIES * u64::from(TRANSFER_TIMEOUTS) * WRITES_PER_TIMEOUT,
-            false => busy_keys,
-        };
+        let kept_values = if is_small { kept_rows } else { busy_keys };
+        let kept_bytes = kept_values * value_bytes + kept_rows * space.row_overhead_bytes;
         is_possible.then(|| Self {
             leader,
             member: cluster.roster.other_voter(leader, draw),
             since: cluster.ctx.now,
             value_bytes,
             busy_keys,
-            spare_bytes: 3 * headroom + kept_values * value_bytes + 2 * open_slice,
+            spare_bytes: 3 * headroom + kept_bytes + 2 * open_slice,
             writes: 0,
             duration: None,
             snapshots: Vec::new(),

@@ -124,16 +124,14 @@ impl Budget {
         let has_reason = match cause {
             Cause::Connections => is_expendable && (is_drain || is_guest) || self.has_more(client),
             Cause::Backstop => {
-                let is_alike = |it: &Connection| {
-                    if is_guest {
-                        !it.is_trusted
-                    } else {
-                        self.is_stalled(it)
-                    }
+                // A group is evicted only if that frees enough. A stalled guest is in both.
+                let is_in_large_group = |has: &dyn Fn(&Connection) -> bool| {
+                    let bytes = |it: &Connection| it.bytes() * usize::from(has(it));
+                    has(connection) && self.sum(|it| bytes(&it.connection)) >= SIXTEENTH
                 };
-                let held =
-                    self.sum(|it| it.connection.bytes() * usize::from(is_alike(&it.connection)));
-                let is_useful = connection.bytes() > TINY && held >= SIXTEENTH;
+                let is_useful = connection.bytes() > TINY
+                    && (is_guest && is_in_large_group(&|it| !it.is_trusted)
+                        || is_in_large_group(&|it| self.is_stalled(it)));
                 connection.leaked >= 100 << 10
                     || is_expendable && is_useful && self.resident() > self.needed_max
             }
