@@ -273,7 +273,8 @@ search_to_depth() {
 
 gate_exhaust() {
     need_optimized_simulator
-    search_to_depth 12 --crashes 0 --slow 0 --elections 1 --lapses 1 --operations wr --pipeline
+    search_to_depth 12 --crashes 0 --slow 0 --elections 1 --lapses 1 --operations wr --pipeline \
+        --states 20000000
     # These must complete. Two run at once, the longest first.
     xargs -P 2 -L 1 "$simulator" exhaust --crashes 0 --slow 0 <<'SEARCHES'
 --elections 0 --lapses 0 --operations ww --pipeline
