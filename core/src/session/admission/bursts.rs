@@ -153,9 +153,10 @@ impl<H: Clone, W> Admission<H, W> {
     /// Call this for each [`Allowance::BLOCKED_AFTER`] that a request waits for more of its body.
     /// Its connection then needs a turn.
     pub fn on_no_input(&mut self, now: Instant, id: AccountId) {
+        let silence_max = Allowance::BLOCKED_AFTER + self.turn_lag(now);
         let connection = self.connection_mut(id);
         let silence = now.since(connection.flows[Direction::Input as usize].at);
-        connection.is_blocked |= connection.is_bursting() && silence >= Allowance::BLOCKED_AFTER;
+        connection.is_blocked |= connection.is_bursting() && silence >= silence_max;
     }
 
     /// Records that a request may stay open for as long as its client or an operator's rule wants.

@@ -314,7 +314,8 @@ impl<H: Clone, W> Admission<H, W> {
             ..Freed::default()
         };
         let lane = self.queue.range(head..).skip(1);
-        let lane = lane.take_while(|(place, _)| place.lane == head.lane);
+        // The rest of a burst would wait for its turn anyway.
+        let lane = lane.take_while(|(place, _)| place.lane == head.lane && !place.lane.is_burst);
         let lane_bytes: usize = lane.map(|(_, it)| it.bytes).sum();
         // Also free memory for the rest of the lane, up to a sixteenth, by counting it as used.
         let (further, is_guest) = (lane_bytes.min(self.level(1)), self.connection(id).is_guest);

@@ -148,6 +148,8 @@ pub struct Admission<H, W> {
     lanes_moved_at: BTreeMap<Lane, Instant>,
     /// See [`Self::record_lag`].
     overloaded_at: Instant,
+    /// The highest recent [`Self::turn_lag`], and its time.
+    peak_turn_lag: (Instant, Duration),
     /// The number of bursting connections.
     bursting: usize,
     timers: eviction::Timers,
@@ -270,6 +272,7 @@ impl<H: Clone, W> Admission<H, W> {
             burst_turn_at: Instant::default(),
             lanes_moved_at: BTreeMap::new(),
             overloaded_at: Instant::default(),
+            peak_turn_lag: Default::default(),
             bursting: 0,
             timers: eviction::Timers::default(),
             backstop: backstop::Backstop::default(),

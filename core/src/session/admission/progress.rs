@@ -27,6 +27,14 @@ pub const WAIT_MAX: Duration = Duration::from_secs(10);
 /// so the rate of a transfer then says little about the client.
 const LAG_MAX: Duration = Duration::from_secs(1);
 
+/// A member that lacks CPU time runs its timers late, and many busy connections later still: by up
+/// to this multiple. Its clients are not to blame for that part of a silence, up to the maximum.
+const TURN_LAG_FACTOR: u32 = 16;
+const TURN_LAG_MAX: Duration = Duration::from_secs(4);
+
+/// Timers can be this late on an idle member.
+const USUAL_LAG_MAX: Duration = Duration::from_millis(30);
+
 /// A direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -121,6 +129,16 @@ impl<H: Clone, W> Admission<H, W> {
         if lag >= LAG_MAX {
             self.overloaded_at = now;
         }
+        let turn_lag = (lag.min(TURN_LAG_MAX) * TURN_LAG_FACTOR).min(TURN_LAG_MAX);
+        if lag > USUAL_LAG_MAX && turn_lag >= self.turn_lag(now) {
+            self.peak_turn_lag = (now, turn_lag);
+        }
+    }
+
+    /// How long a connection may recently have waited for the member to serve it.
+    pub(super) fn turn_lag(&self, now: Instant) -> Duration {
+        let (at, lag) = self.peak_turn_lag;
+        lag * u32::from(now.since(at) < lag + STALL)
     }
 
     /// Decides whether a body or response whose time is up gets more: because it shares a link that
@@ -158,20 +176,22 @@ impl<H: Clone, W> Admission<H, W> {
         is_moving && !place.lane.is_guest && !place.lane.kind.is_lasting()
     }
 
-    /// Since when a request has waited for its client, other than for its turn.
+    /// Since when a request has waited for its client, other than for its turn or for the member.
     pub(super) fn blocked_since(&self, now: Instant, account: &Account<H>) -> Instant {
         let Some(since) = account.stalled_since else {
             return now;
         };
         let connection = &self.connections[account.connection];
-        let seconds = now.since(since).saturating_sub(STALL).as_secs();
+        // Guests could cause the lag that excuses them.
+        let excused = self.turn_lag(now) * u32::from(!connection.is_guest);
+        // With turns so far apart, it is the member that sets the connection's rate.
+        let seconds = now.since(since).saturating_sub(STALL).as_secs() * u64::from(excused < STALL);
         let due = (connection.bytes as u64 / DRAIN_SECONDS).saturating_mul(seconds);
-        match self.awaited_turn(account) {
-            Some((transfer, flow)) if flow.bytes - transfer.moved_before > due => {
-                since.max(flow.at)
-            }
-            Some(_) | None => since.max(connection.read_at),
-        }
+        let moved_at = match self.awaited_turn(account) {
+            Some((transfer, flow)) if flow.bytes - transfer.moved_before > due => flow.at,
+            Some(_) | None => connection.read_at,
+        };
+        since.max(moved_at) + excused
     }
 
     /// Notes the owners with a slow transfer that goes on, and will free memory at its end.
@@ -243,6 +263,24 @@ mod tests {
             admission.record_lag(at(10), lag);
             assert_eq!(admission.extend_transfer(at(30), body), is_extended);
             assert!(!admission.extend_transfer(at(60), body));
+        }
+    }
+
+    #[test]
+    fn a_lagging_member_waits_longer_for_a_stalled_upload_but_not_forever() {
+        for (lag_millis, expected) in [(20, 2), (125, 4), (3_000, 6)] {
+            let at = |seconds| Instant::default() + Duration::from_secs(seconds);
+            let mut admission = Admission::<(), ()>::new(16 << 20, Duration::ZERO);
+            let connection = admission.open_connection(at(0), &"writer".into(), ());
+            admission.trust(connection, None);
+            let body = admission.open_request(connection, ());
+            admission.force(body, 14 << 20);
+            admission.await_transfer(at(0), body, Direction::Input);
+            let evicted_at = (1..100).find(|&second| {
+                admission.record_lag(at(second), Duration::from_millis(lag_millis));
+                !admission.poll(at(second)).is_empty()
+            });
+            assert_eq!(evicted_at, Some(expected), "{lag_millis} ms");
         }
     }
 

@@ -59,6 +59,8 @@ pub(super) struct Scenario {
     pub is_overloaded: bool,
     /// How late the member runs each tick.
     pub lag: Duration,
+    /// The member serves each connection once in so many ticks.
+    pub round_ticks: usize,
     pub clients: Vec<Client>,
 }
 
@@ -86,6 +88,7 @@ impl Scenario {
                 budget_bytes: 16 << 20,
                 is_overloaded: true,
                 lag: Duration::ZERO,
+                round_ticks: 1,
                 clients,
             };
         }
@@ -100,6 +103,7 @@ impl Scenario {
                 budget_bytes: 2 << 30,
                 is_overloaded: false,
                 lag: Duration::ZERO,
+                round_ticks: 1,
                 clients,
             };
         }
@@ -110,6 +114,7 @@ impl Scenario {
                 budget_bytes: 2 << 30,
                 is_overloaded: true,
                 lag: Duration::from_secs(8),
+                round_ticks: 1,
                 clients,
             };
         }
@@ -123,6 +128,19 @@ impl Scenario {
                 budget_bytes: 128 << 20,
                 is_overloaded: false,
                 lag: Duration::ZERO,
+                round_ticks: 1,
+                clients,
+            };
+        }
+        if draw.one_in(16) {
+            // The member lacks CPU time, so that its own turns make uploads seem stalled.
+            let upload = |_| Client::new(vec![Call::Put(150_000); 32], SLOW, draw);
+            clients.extend((0..40).map(upload));
+            return Self {
+                budget_bytes: 96 << 20,
+                is_overloaded: true,
+                lag: Duration::from_millis(200),
+                round_ticks: 10,
                 clients,
             };
         }
@@ -137,6 +155,7 @@ impl Scenario {
                 budget_bytes: 128 << 20,
                 is_overloaded: false,
                 lag: Duration::ZERO,
+                round_ticks: 1,
                 clients,
             };
         }
@@ -148,6 +167,7 @@ impl Scenario {
                 budget_bytes: 32 << 20,
                 is_overloaded: false,
                 lag: Duration::ZERO,
+                round_ticks: 1,
                 clients,
             };
         }
@@ -159,6 +179,7 @@ impl Scenario {
                 budget_bytes: 2 << 30,
                 is_overloaded: false,
                 lag: Duration::ZERO,
+                round_ticks: 1,
                 clients,
             };
         }
@@ -183,6 +204,7 @@ impl Scenario {
             budget_bytes: *draw.pick(&[64, 128, 2_048]) << 20,
             is_overloaded: false,
             lag: Duration::ZERO,
+            round_ticks: 1,
             clients,
         }
     }

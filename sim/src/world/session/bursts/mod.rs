@@ -21,8 +21,8 @@ use clients::{Call, Client, Connection, Scenario};
 use streams::Stream;
 
 const TICK: Duration = Duration::from_millis(100);
-const TICKS_MAX: u64 = 3_000;
-const PAUSE_TICKS: u64 = 40;
+const TICKS_MAX: usize = 3_000;
+const PAUSE_TICKS: usize = 40;
 const BYSTANDER: usize = 0;
 
 /// The memory of a call in the server's backlog, without its body.
@@ -39,6 +39,7 @@ struct Drill {
     members: usize,
     is_overloaded: bool,
     lag: Duration,
+    round_ticks: usize,
     clients: Vec<Client>,
     streams: BTreeMap<AccountId, Stream>,
     /// The uncommitted writes, each with its size.
@@ -57,6 +58,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
         members: *draw.pick(&[1, 3, 5]),
         is_overloaded: scenario.is_overloaded,
         lag: scenario.lag,
+        round_ticks: scenario.round_ticks,
         clients: scenario.clients,
         streams: BTreeMap::new(),
         log: VecDeque::new(),
@@ -67,7 +69,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
     while drill.has_burst()
         && let Some(tick) = ticks.next()
     {
-        drill.tick((pause..pause + PAUSE_TICKS).contains(&tick))?;
+        drill.tick(tick, (pause..pause + PAUSE_TICKS).contains(&tick))?;
     }
     drill.admission.check_invariants();
     ensure(!drill.has_burst(), "B15", &[], || {
@@ -98,14 +100,14 @@ impl Drill {
         Ok(())
     }
 
-    fn tick(&mut self, is_paused: bool) -> Verdict {
+    fn tick(&mut self, tick: usize, is_paused: bool) -> Verdict {
         self.now = self.now + TICK + self.lag;
         self.admission.record_lag(self.now, self.lag);
         let bystander = &mut self.clients[BYSTANDER];
         if bystander.connection.as_ref().is_none_or(|it| it.open == 0) {
             bystander.queued.push_back(Call::Put(100_000));
         }
-        for client in 0..self.clients.len() {
+        for client in (tick % self.round_ticks..self.clients.len()).step_by(self.round_ticks) {
             self.start_calls(client)?;
             self.keep_alive(client)?;
             self.move_frames(client, Direction::Input)?;
