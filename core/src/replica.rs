@@ -14,7 +14,6 @@ mod coordinator;
 mod expiry;
 mod first_index;
 mod forward;
-mod hurry;
 mod impairment;
 mod input;
 #[cfg(feature = "arbitrary")]
@@ -171,8 +170,6 @@ pub struct Replica {
     outbox: VecDeque<Output>,
     /// When the last output was a v3 watch update, unless an input has followed.
     notifying_at: Option<Instant>,
-    /// The end of the suspension of pacing that peers were last asked for.
-    hurry_announced_until: Instant,
 }
 
 impl Replica {
@@ -278,7 +275,6 @@ impl Replica {
             stopping: false,
             outbox: VecDeque::new(),
             notifying_at: None,
-            hurry_announced_until: Instant::default(),
             config,
             raft,
             store,
@@ -419,7 +415,6 @@ impl Replica {
                 self.watches.history_searched(&self.store, response);
             }
             Input::OmitPreviousValues { watch } => self.watches.omit_previous_values(watch),
-            Input::Hurry { time_left } => self.on_hurry(now, time_left),
             Input::CheckpointNow => self.schedule.expedite(),
             Input::CheckpointCorrupt => self.schedule.repeat(now),
             Input::LogCorrupt => self.purger.is_log_corrupt = true,

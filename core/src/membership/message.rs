@@ -1,6 +1,5 @@
 //! Peer messages beyond Raft's own: forwarded membership requests, notices of removal, leader
-//! priorities, reminders that reveal a start on old data, the leader's synced index, and notices of
-//! urgent writes.
+//! priorities, reminders that reveal a start on old data, and the leader's synced index.
 
 use core::fmt;
 
@@ -8,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{MembershipChange, MembershipError};
 use crate::ids::{Index, LogId, Term};
-use crate::time::Duration;
 
 /// A message about membership, sent only to peers that support cluster format 2. The term of
 /// its envelope never changes the receiver's. Variants are only ever appended.
@@ -57,14 +55,6 @@ pub enum MembershipMessage {
         /// Zero while the follower is unhealthy.
         priority: u16,
     },
-    /// The sender has a write whose client's deadline is near. Always carries term 1. The transport
-    /// drops it for peers whose protocol version predates it, and which pace nothing for a
-    /// checkpoint.
-    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
-    Hurry {
-        /// How long the receiver is not to slow writes down for its checkpoints.
-        time: Duration,
-    },
 }
 
 /// What one member remembers of another's disk, so that the other can detect a rollback.
@@ -89,7 +79,6 @@ impl fmt::Display for MembershipMessage {
             Self::Reminder(it) => write!(f, "you had term {} and {}", it.term, it.acknowledged),
             Self::Synced { through } => write!(f, "synced {through}"),
             Self::Priority { priority } => write!(f, "priority {priority}"),
-            Self::Hurry { time } => write!(f, "hurry for {time:?}"),
         }
     }
 }

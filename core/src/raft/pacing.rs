@@ -16,10 +16,6 @@ use crate::time::{Duration, Instant};
 /// altogether if they outrun a checkpoint.
 const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(2);
 
-/// The longest wait for a checkpoint grows with its backlog, up to this percentage of the limit.
-/// A burst that has plenty of room thus waits less.
-const LONGEST_WAIT_PERCENT: u32 = 75;
-
 /// A leader hands over once its checkpoints have delayed writes for this many election timeouts.
 const HANDOVER_TIMEOUTS: u32 = 30;
 
@@ -37,7 +33,6 @@ pub(super) struct WriteSlots {
     reserved: BTreeMap<(NodeId, u64), Instant>,
     /// The first and the latest time of the period in which checkpoints have delayed writes.
     delays: Option<(Instant, Instant)>,
-    backlog_percent: u32,
 }
 
 impl Raft {
@@ -49,11 +44,6 @@ impl Raft {
             self.write_slots.next = now;
         }
         has_ended && self.is_leader()
-    }
-
-    pub(crate) fn set_checkpoint_backlog(&mut self, bytes: usize, limit: usize) {
-        let percent = bytes.saturating_mul(100) / limit.max(1);
-        self.write_slots.backlog_percent = percent.try_into().unwrap_or(u32::MAX);
     }
 
     /// Returns when a write of this member's own client is to be proposed, unless that is now.
@@ -100,8 +90,6 @@ impl Raft {
         let mut wait_max = 2 * self.config.election_timeout;
         if self.checkpoint_rate.is_some() && self.catch_up_rate(now).is_none() {
             wait_max += CHECKPOINT_EXTRA_WAIT.min(wait_max);
-            let percent = self.write_slots.backlog_percent.min(LONGEST_WAIT_PERCENT);
-            wait_max = wait_max * percent / LONGEST_WAIT_PERCENT;
             if self.write_slots.next > now + self.config.heartbeat_interval {
                 self.write_slots.delays = Some((self.delay_period(now).unwrap_or(now), now));
             }

@@ -15,6 +15,14 @@ const PRESSURE_DIVISOR: u64 = 4;
 /// Failures are counted up to this number, which limits the backoff to 32 seconds.
 const COUNTED_FAILURES_MAX: u32 = 6;
 
+/// The most that the backlog may reach while writes are paced, if its `limit` is otherwise this.
+///
+/// A member cannot tell a burst from a lasting load. Pacing within the limit would make bursts miss
+/// deadlines that they can meet, so it begins at the limit, and has further room of its own.
+const fn paced_limit(limit: usize) -> usize {
+    limit.saturating_add(limit / 2)
+}
+
 /// Decides when to checkpoint. At most one checkpoint is in flight. The next is due when enough
 /// bytes were applied or deleted since the last one began, or the oldest unsaved change is too old.
 #[derive(Clone, Debug)]
@@ -47,8 +55,6 @@ pub(super) struct Schedule {
     last_tail: Duration,
     /// Whether the checkpoint is so slow that the next will be due before it ends.
     pub(super) is_saturated: bool,
-    /// See [`hurry`](super::hurry).
-    unpaced_until: Instant,
 }
 
 #[derive(Clone, Debug)]
@@ -80,7 +86,6 @@ impl Schedule {
             progress: None,
             last_tail: Duration::ZERO,
             is_saturated: false,
-            unpaced_until: now,
         }
     }
 
@@ -165,12 +170,9 @@ impl Schedule {
         }
     }
 
-    pub(super) fn suspend_pacing(&mut self, until: Instant) {
-        self.unpaced_until = self.unpaced_until.max(until);
-    }
-
-    /// The bytes per second at which the backlog stays within `limit`, if the checkpoint is slow.
-    /// Call this in every step, since it also times the checkpoint.
+    /// The bytes per second at which the backlog stays within the [`paced_limit`], if it has passed
+    /// `limit` beside a checkpoint that progresses. Call this in every step, since it also times
+    /// the checkpoint.
     pub(super) fn write_rate(
         &mut self,
         now: Instant,
@@ -189,21 +191,16 @@ impl Schedule {
             progress.keep_alive(now);
         }
         let limit = limit?;
-        let saving = self.in_flight.as_ref().map_or(0, |it| it.bytes);
-        let Some(room) = limit.checked_sub(saving.saturating_add(self.bytes)) else {
-            // These writes wait for the limit, and not for pacing. If they suspended it, they would
-            // fill the next backlog too, and the member would never recover.
-            self.unpaced_until = now;
-            return None;
-        };
-        if now < self.unpaced_until {
+        let estimate = progress.estimate(now, self.election_timeout, self.last_tail)?;
+        self.is_saturated = estimate.is_slow && estimate.reaches(self.bytes, self.bytes_max());
+        let (backlog, backlog_max) = (self.backlog(), paced_limit(limit));
+        if backlog <= limit {
             return None;
         }
-        let estimate = progress.estimate(now, self.election_timeout, self.last_tail)?;
-        self.is_saturated = estimate.reaches(self.bytes, self.bytes_max());
+        let room = backlog_max.checked_sub(backlog)?;
         // These bytes make up the next checkpoint, beside which writes need room too. A follower
         // takes more, so that it keeps up with a leader whose checkpoints are about as slow.
-        let next_max = limit / 4 * if is_leader { 2 } else { 3 };
+        let next_max = backlog_max / 4 * if is_leader { 2 } else { 3 };
         let share = next_max.saturating_sub(self.bytes).clamp(room / 4, room);
         Some(estimate.rate_for(share))
     }
@@ -333,16 +330,23 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_paced_only_while_a_slow_checkpoint_progresses() {
+    fn writes_are_paced_only_beyond_the_limit_and_while_the_checkpoint_progresses() {
         let mut schedule = schedule();
         let rate = |it: &mut Schedule, at| it.write_rate(seconds(at), Some(8_000), true);
         schedule.on_progress(seconds(0), 1, 1);
         schedule.begin(APPLIED);
         assert_eq!(rate(&mut schedule, 0), None);
         schedule.on_progress(seconds(10), 1, 4);
-        // Half of the limit lasts for the remaining 30 s, and a margin of 10 s.
-        assert_eq!(rate(&mut schedule, 10), Some(100));
+        schedule.applied(seconds(10), 8_000);
+        assert_eq!(rate(&mut schedule, 10), None);
+        schedule.applied(seconds(10), 800);
+        // A quarter of the room lasts for the remaining 30 s, and a margin of 10 s.
+        assert_eq!(rate(&mut schedule, 10), Some(20));
         assert_eq!(rate(&mut schedule, 16), None);
+        schedule.on_progress(seconds(20), 2, 4);
+        assert!(rate(&mut schedule, 20).is_some());
+        schedule.applied(seconds(20), 3_201);
+        assert_eq!(rate(&mut schedule, 20), None);
     }
 
     #[test]

@@ -16,8 +16,8 @@ const REPORTED_FACTOR_MAX: u64 = 16;
 /// The room must last longer than the estimate by its duration, divided by this.
 const MARGIN_DIVISOR: u32 = 4;
 
-/// A checkpoint is stuck after this many election timeouts without a report. Writes then run into
-/// the backlog's limit, at which a leader hands over.
+/// A checkpoint is stuck after this many election timeouts without a report. Writes beyond the
+/// backlog's limit then stop, and a leader hands over.
 const STUCK_TIMEOUTS: u32 = 5;
 
 /// A tail may also take this multiple of the time before it, up to this many election timeouts.
@@ -33,11 +33,13 @@ pub(super) struct Progress {
     units: (u64, u64),
 }
 
-/// The times of a slow checkpoint.
+/// The times of a checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Estimate {
     elapsed: Duration,
     duration: Duration,
+    /// Otherwise it is brief, or has only just begun, and its `duration` is a guess.
+    pub(super) is_slow: bool,
 }
 
 impl Progress {
@@ -74,7 +76,7 @@ impl Progress {
             && self.tail(now).is_none_or(|it| it > tail_max)
     }
 
-    /// `None` if the checkpoint is stuck, or so brief that writes can just wait for its end.
+    /// `None` if the checkpoint is stuck.
     pub(super) fn estimate(
         &self,
         now: Instant,
@@ -82,8 +84,7 @@ impl Progress {
         last_tail: Duration,
     ) -> Option<Estimate> {
         let (elapsed, (done, total)) = (now.since(self.began), self.units);
-        // The first few reports would give a poor estimate.
-        if elapsed < election_timeout / 16 || self.is_stuck(now, election_timeout) {
+        if self.is_stuck(now, election_timeout) {
             return None;
         }
         let nanos = elapsed.as_nanos() * u128::from(total) / u128::from(done);
@@ -91,7 +92,13 @@ impl Progress {
         let tail = self.tail(now).unwrap_or_default();
         let duration = Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
             + last_tail.saturating_sub(tail).max(tail);
-        (duration >= election_timeout / 2).then_some(Estimate { elapsed, duration })
+        let duration_min = election_timeout / 2;
+        Some(Estimate {
+            elapsed,
+            duration: duration.max(duration_min),
+            // The first few reports give a poor estimate.
+            is_slow: duration >= duration_min && elapsed >= election_timeout / 16,
+        })
     }
 }
 

@@ -191,8 +191,6 @@ impl Replica {
             self.send_notice(from, MembershipMessage::Removed);
         } else if let MessageBody::Membership(MembershipMessage::Reminder(it)) = message.body {
             self.raft.on_reminder(now, from, it);
-        } else if let MessageBody::Membership(MembershipMessage::Hurry { time }) = message.body {
-            self.suspend_pacing(now, time);
         } else if let MessageBody::Membership(body) = message.body
             && message.term == self.raft.hard_state().term
         {
@@ -212,8 +210,7 @@ impl Replica {
                 }
                 MembershipMessage::Query
                 | MembershipMessage::Removed
-                | MembershipMessage::Reminder(_)
-                | MembershipMessage::Hurry { .. } => {}
+                | MembershipMessage::Reminder(_) => {}
             }
         }
     }
@@ -269,14 +266,10 @@ impl Replica {
             return false;
         }
         self.cluster.next_query = now + self.config.election_timeout;
-        self.broadcast_notice(&MembershipMessage::Query);
-        true
-    }
-
-    pub(super) fn broadcast_notice(&mut self, notice: &MembershipMessage) {
         for &peer in self.cluster.directory.clone().peers.keys() {
-            self.send_notice(peer, notice.clone());
+            self.send_notice(peer, MembershipMessage::Query);
         }
+        true
     }
 
     /// Sends a message that is independent of terms, so it need not wait for the disk.

@@ -336,13 +336,6 @@ pub enum Input {
         /// The watch's ID.
         watch: WatchId,
     },
-    /// A write has waited for half of its client's time. For the other half, no member slows writes
-    /// down for a checkpoint, unless its backlog reaches the limit.
-    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
-    Hurry {
-        /// The time until the client's deadline.
-        time_left: Duration,
-    },
 }
 
 impl Input {

@@ -60,9 +60,10 @@ pub struct Policy {
     pub full_disk_allowance: usize,
     /// While a checkpoint is due or being written, at most about this many bytes of log are applied
     /// beyond the previous one. Then a leader delays new data, and a follower stops acknowledging.
-    /// If that lasts, the leader transfers leadership to a member that keeps up. With
-    /// [reports of progress](super::Input::CheckpointProgress), writes slow down before the limit.
-    /// With any limit, a large delete makes a checkpoint due, which frees its memory.
+    /// If that lasts, the leader transfers leadership to a member that keeps up. While there are
+    /// [reports of progress](super::Input::CheckpointProgress), writes only slow down at the limit,
+    /// and may exceed it by half. With any limit, a large delete makes a checkpoint due, which
+    /// frees its memory.
     pub checkpoint_backlog_max: Option<usize>,
     /// The same limit for the committed log that waits to be applied. If either backlog exceeds its
     /// own limit by a further `apply_backlog_max` bytes, a leader refuses deletes and keepalives.
@@ -168,6 +169,12 @@ impl Replica {
         self.raft.checkpoint_rate.is_some()
     }
 
+    /// Whether the current checkpoint is so slow that the next will be due before it ends.
+    #[must_use]
+    pub const fn has_slow_checkpoint(&self) -> bool {
+        self.schedule.is_saturated
+    }
+
     /// Adds the next part of a large removal to history.
     pub(crate) fn record_backlog(&mut self) {
         self.store
@@ -186,16 +193,12 @@ impl Replica {
     pub(super) fn update_throttle(&mut self, now: Instant) {
         let limit = self.memory.checkpoint_backlog_max;
         let rate = self.schedule.write_rate(now, limit, self.raft.is_leader());
-        if let (Some(_), Some(limit)) = (rate, limit) {
-            self.raft
-                .set_checkpoint_backlog(self.schedule.backlog(), limit);
-        }
         if self.raft.set_checkpoint_rate(now, rate) {
             self.forwards.retry_throttled();
         }
         let excess =
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
-        let unsaved = excess(self.schedule.backlog(), self.memory.checkpoint_backlog_max);
+        let unsaved = excess(self.schedule.backlog(), limit.filter(|_| !self.is_paced()));
         let unapplied = excess(self.raft.unapplied_bytes(), self.policy.apply_backlog_max);
         let throttle = match unsaved.max(unapplied) {
             0 if !self.schedule.awaits_space() => Throttle::Off,

@@ -19,7 +19,7 @@ impl Replica {
     /// no timer, because it runs after each message from a peer, and the leader sends heartbeats.
     pub(super) fn announce_priority(&mut self, now: Instant) {
         // Even without a priority, this keeps a leader with equally slow checkpoints in place.
-        let is_saturated = self.schedule.is_saturated;
+        let is_saturated = self.has_slow_checkpoint();
         if self.policy.leader_priority == 0 && !is_saturated || now < self.announced.next_at {
             return;
         }

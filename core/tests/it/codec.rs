@@ -192,12 +192,6 @@ fn format_2_bodies() -> Vec<(&'static str, MessageBody)> {
             MessageBody::Membership(MembershipMessage::Priority { priority: 300 }),
         ),
         (
-            "Membership Hurry",
-            MessageBody::Membership(MembershipMessage::Hurry {
-                time: Duration::from_millis(2_500),
-            }),
-        ),
-        (
             "Append Membership",
             append_message(Payload::Membership(membership.into())).body,
         ),

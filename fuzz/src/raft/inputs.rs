@@ -162,9 +162,6 @@ impl Member {
             DirectoryLost => Some(Input::DirectoryLost),
             LogLost => Some(Input::LogLost),
             DirectoryReturned => Some(Input::DirectoryReturned),
-            Hurry => Some(Input::Hurry {
-                time_left: Duration::from_millis(data.arbitrary::<u16>()?.into()),
-            }),
 
             // Reports on peers, which may all be wrong.
             PeerConnected => {

@@ -333,8 +333,7 @@ impl Member {
             | MessageBody::Membership(
                 MembershipMessage::Query
                 | MembershipMessage::Removed
-                | MembershipMessage::Reminder(_)
-                | MembershipMessage::Hurry { .. },
+                | MembershipMessage::Reminder(_),
             ) => return,
             MessageBody::VoteReply { granted: true } => {
                 assert_eq!(vote, Some(to), "a granted vote must be durable");

@@ -7,7 +7,6 @@
 use std::any::Any;
 use std::time::Duration;
 
-use quorate_core::replica::Input;
 use quorate_core::store::v3::{Call, Error, Outcome, Reply};
 use quorate_core::{Index, RequestError};
 use tokio::sync::oneshot;
@@ -49,15 +48,6 @@ pub enum V3Error {
 }
 
 impl Node {
-    /// Reports that a write has waited for half of its client's time. See [`Input::Hurry`].
-    pub fn hurry(&self, time_left: Duration) {
-        // If the queue is full, the write is late for another reason than pacing.
-        let _ = self
-            .shared
-            .inbox
-            .offer(Mail::Input(Input::Hurry { time_left }), 0);
-    }
-
     /// Runs a validated v3 request. `admitted` is the version of the users and roles under which it
     /// was authorized.
     ///

@@ -19,7 +19,7 @@ use super::refusal::{Failure, Reason};
 use crate::identity::Identity;
 
 /// The newest version of the peer protocol, which covers the streams and the hello.
-const PROTOCOL: u8 = 8;
+const PROTOCOL: u8 = 7;
 
 /// What later versions of the protocol have added, each with the first version that has it.
 #[derive(Clone, Copy)]
@@ -30,7 +30,6 @@ pub(super) enum Feature {
     Priorities = 5,
     Queries = 6,
     Demotions = 7,
-    Hurry = 8,
 }
 
 /// The size limit for a hello. A legitimate peer's name, URLs and token are far smaller.

@@ -655,7 +655,6 @@ const fn required_feature(message: &MembershipMessage) -> Option<Feature> {
     match message {
         MembershipMessage::Reminder(_) => Some(Feature::Reminders),
         MembershipMessage::Priority { .. } => Some(Feature::Priorities),
-        MembershipMessage::Hurry { .. } => Some(Feature::Hurry),
         MembershipMessage::Request {
             change: MembershipChange::Demote { .. },
             ..

@@ -125,7 +125,7 @@ impl Account {
     }
 
     /// See [`Self::set_timeout`].
-    pub(crate) fn client_deadline(&self) -> Option<Instant> {
+    pub(super) fn client_deadline(&self) -> Option<Instant> {
         self.deadline.get().copied()
     }
 

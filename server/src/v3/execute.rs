@@ -1,8 +1,6 @@
 //! Validates and authorizes a request, and submits it to the member.
 
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -11,7 +9,6 @@ use quorate_core::session::{Completion, Demand, Need, Permit, Quotas, WriteWeigh
 use quorate_core::store::Value;
 use quorate_core::store::v3::{Delete, Op, Range, Request};
 use quorate_runtime::{Owner, V3Error, V3Response};
-use tokio::time::{Instant, timeout_at};
 use tonic::Result;
 
 use super::call::{Ack, Call};
@@ -51,9 +48,7 @@ pub(super) async fn execute_charged(
     if call.record.connection().has_waited_for_leader(lacks_leader) {
         return Err(error::no_leader());
     }
-    let is_authorized = AtomicBool::new(false);
     let submit = |permit: Permit| {
-        is_authorized.store(true, Ordering::Relaxed);
         let turn = weight.and_then(|it| call.record.try_start_write(&call.node, it));
         let must_wait = weight.is_some() && turn.is_none();
         if must_wait || !permit.auth().rules().is_empty() {
@@ -68,28 +63,7 @@ pub(super) async fn execute_charged(
         Some(epoch) if request.is_write() => Need::Replay(epoch),
         Some(_) | None => Need::Call(&request),
     };
-    let mut attempts = pin!(driver::run(
-        &call.node,
-        &call.caller,
-        need,
-        submit,
-        completion
-    ));
-    let result = match weight.and_then(|_| call.record.client_deadline()) {
-        None => attempts.await,
-        Some(deadline) => {
-            let halfway = deadline - (deadline - call.record.started()) / 2;
-            if let Ok(result) = timeout_at(halfway, &mut attempts).await {
-                result
-            } else {
-                // It affects the whole cluster, so a client without permission must not ask for it.
-                if is_authorized.load(Ordering::Relaxed) {
-                    call.node.hurry(deadline - Instant::now());
-                }
-                attempts.await
-            }
-        }
-    }?;
+    let result = driver::run(&call.node, &call.caller, need, submit, completion).await?;
     if matches!(result, Err(V3Error::Request(_))) && lacks_leader() {
         call.record.connection().on_no_leader();
     }

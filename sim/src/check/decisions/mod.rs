@@ -159,7 +159,10 @@ impl Checks {
             return Ok(());
         }
         record.quota.is_exact = true;
-        record.decisions.throttle.on_idle(replica, sizes);
+        record
+            .decisions
+            .throttle
+            .on_idle(node_index, replica, sizes)?;
         record.decisions.priorities.on_idle(node_index)?;
         self.check_impairment(node_index, replica)?;
         self.check_failovers(node_index, replica)?;

@@ -21,7 +21,7 @@ pub(super) struct Priorities {
     was_unhealthy: bool,
     /// The same two at its last step.
     health: (bool, bool),
-    is_paced: bool,
+    has_slow_checkpoint: bool,
     /// The time and the commit index of its last announcement.
     announced: (Instant, Index),
     owes_announcement: bool,
@@ -143,8 +143,8 @@ impl Checks {
             state.was_unhealthy |= is_unhealthy;
         }
         // A member with a slow checkpoint may announce zero, whether or not it has a priority.
-        state.is_paced = replica.is_paced();
-        state.was_unhealthy |= state.is_paced;
+        state.has_slow_checkpoint = replica.has_slow_checkpoint();
+        state.was_unhealthy |= state.has_slow_checkpoint;
         let Some((may, must)) = state.expected.take() else {
             return Ok(());
         };
@@ -192,7 +192,7 @@ impl Checks {
 impl Priorities {
     pub(super) fn on_idle(&mut self, node_index: usize) -> Verdict {
         (self.was_healthy, self.was_unhealthy) = self.health;
-        self.was_unhealthy |= self.is_paced;
+        self.was_unhealthy |= self.has_slow_checkpoint;
         ensure(!self.owes_announcement, "V14", &[node_index], || {
             format!("n{node_index} no longer announces its priority")
         })

@@ -1,5 +1,7 @@
 //! Checks that a member is throttled exactly while too many applied entries await a checkpoint
 //! (G8). Beyond a further *margin*, `apply_backlog_max`, it refuses deletes and keepalives too.
+//!
+//! It may pace its writes instead, but only between the limit and half as much again (B16).
 
 use quorate_core::raft::Entry;
 use quorate_core::{Index, Policy, Replica, Write};
@@ -23,10 +25,21 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    pub(super) fn on_idle(&mut self, replica: &Replica, sizes: Sizes) {
-        self.was_behind = is_behind(replica, sizes);
+    pub(super) fn on_idle(
+        &mut self,
+        node_index: usize,
+        replica: &Replica,
+        sizes: Sizes,
+    ) -> Verdict {
+        self.was_behind = is_behind(replica, sizes.backlog_bytes);
         self.has_low_margin = has_low_margin(replica.policy());
-        self.was_required = self.was_behind && self.is_checkpointing;
+        self.was_required = self.was_behind && self.is_checkpointing && must_stop(replica, sizes);
+        ensure(
+            self.was_behind || !replica.is_paced(),
+            "B16",
+            &[node_index],
+            || format!("n{node_index} paces writes although its backlog is within the limit"),
+        )
     }
 
     /// Errs toward allowing refusals: a low margin counts at once, a high one only once idle.
@@ -36,7 +49,7 @@ impl Throttle {
 
     /// Whether throttling is required now, and already was when the member was last idle.
     pub(super) fn is_in_force(&self, replica: &Replica, sizes: Sizes) -> bool {
-        self.was_required && self.is_checkpointing && is_behind(replica, sizes)
+        self.was_required && self.is_checkpointing && must_stop(replica, sizes)
     }
 }
 
@@ -46,8 +59,13 @@ fn has_low_margin(policy: &Policy) -> bool {
         .is_some_and(|bytes| bytes < REACHABLE_BYTES)
 }
 
-fn is_behind(replica: &Replica, sizes: Sizes) -> bool {
-    sizes.backlog_bytes.is_some_and(|limit| {
+fn must_stop(replica: &Replica, sizes: Sizes) -> bool {
+    let with_pacing = |limit: usize| limit + limit / 2 * usize::from(replica.is_paced());
+    is_behind(replica, sizes.backlog_bytes.map(with_pacing))
+}
+
+fn is_behind(replica: &Replica, limit: Option<usize>) -> bool {
+    limit.is_some_and(|limit| {
         let backlog = replica.checkpointed().index.0 + 1..=replica.store().applied().index.0;
         let entries = backlog.filter_map(|index| replica.raft().entry(Index(index)));
         let mut running_totals = entries.map(Entry::weight).scan(0, |sum, weight| {

@@ -302,10 +302,7 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     if let MessageBody::PreVote { .. }
     | MessageBody::PreVoteReply { .. }
     | MessageBody::Membership(
-        MembershipMessage::Query
-        | MembershipMessage::Removed
-        | MembershipMessage::Reminder(_)
-        | MembershipMessage::Hurry { .. },
+        MembershipMessage::Query | MembershipMessage::Removed | MembershipMessage::Reminder(_),
     ) = body
     {
         // These do not carry the sender's current term, and promise nothing.

@@ -593,10 +593,7 @@ impl Simulation {
             return Ok(());
         }
         process.cancelled.insert(request);
-        self.feed_input(node_index, Input::Cancel { request });
-        // When one client gives up, a later one has used half of its time.
-        let time_left = self.ctx.options.client_timeout() / 2;
-        self.step_replica(node_index, Input::Hurry { time_left })
+        self.step_replica(node_index, Input::Cancel { request })
     }
 
     pub(in crate::world) fn abandon(&mut self, client: usize) -> Verdict {

@@ -1,5 +1,5 @@
 //! B16: while slow checkpoints progress, no write fails or nears its timeout. Leadership moves
-//! only if the leader's alone are slow. A burst that fits in the backlog meets its deadline.
+//! only if the leader's alone are slow. A burst that fits in the backlog is not delayed.
 //!
 //! The main simulation paces writes too, but its other faults would excuse their failures.
 
@@ -34,7 +34,7 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
     }
     if draw.between(0, 3) == 0 {
         let member = *draw.pick(&[0, 1, 2]) % members;
-        return burst(&mut cluster, member, true);
+        return burst(&mut cluster, member);
     }
     write(&mut cluster, leader)?;
     let has_moved = cluster.leader() != Some(leader);
@@ -97,13 +97,9 @@ fn write(cluster: &mut Cluster, leader: usize) -> Verdict {
 
 /// One client sends [`BURST_WRITES`] writes with the same deadline. Only two at a time pass the
 /// write window.
-fn burst(cluster: &mut Cluster, member: usize, hurries: bool) -> Verdict {
+fn burst(cluster: &mut Cluster, member: usize) -> Verdict {
     let (start, mut sent, mut done) = (cluster.now, 0, 0);
     let key = "k".repeat(BURST_KEY_BYTES);
-    if hurries {
-        let time_left = BURST_TIMEOUT / 2;
-        cluster.deliver(member, start + time_left, Input::Hurry { time_left });
-    }
     while done < BURST_WRITES {
         while sent < BURST_WRITES.min(done + 2) {
             sent += 1;
@@ -136,56 +132,48 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_meets_its_deadline_only_if_its_member_hurries() {
+    fn a_burst_that_fits_in_the_backlog_takes_no_longer_for_slow_checkpoints() {
         // The member that gets the burst, and the slow members, as offsets from the leader's index.
-        for (member, slow) in [(0, &[0][..]), (1, &[0]), (0, &[1, 2]), (1, &[0, 1, 2])] {
-            for hurries in [false, true] {
-                let mut draw = Seed::new(0).draw(Purpose::Options, 0, 0);
-                let mut cluster = Cluster::with_config(&mut draw, 2 * LATENCY, config());
-                cluster.start().unwrap();
-                let leader = cluster.leader().unwrap();
-                for offset in slow {
-                    slow_down(&mut cluster, (leader + offset) % 3, &mut draw);
-                }
-                let verdict = burst(&mut cluster, (leader + member) % 3, hurries);
-                assert_eq!(verdict.is_ok(), hurries, "{member} {slow:?}: {verdict:?}");
+        let duration = |member: usize, slow: &[usize]| {
+            let mut draw = Seed::new(0).draw(Purpose::Options, 0, 0);
+            let mut cluster = Cluster::with_config(&mut draw, 2 * LATENCY, config());
+            cluster.start().unwrap();
+            let (leader, start) = (cluster.leader().unwrap(), cluster.now);
+            for offset in slow {
+                slow_down(&mut cluster, (leader + offset) % 3, &mut draw);
             }
+            assert_eq!(burst(&mut cluster, (leader + member) % 3), Ok(()));
+            cluster.now.since(start)
+        };
+        for (member, slow) in [(0, &[0][..]), (1, &[0]), (0, &[1, 2]), (1, &[0, 1, 2])] {
+            assert!(
+                duration(member, slow) <= duration(member, &[]),
+                "{member} {slow:?}"
+            );
         }
     }
 
-    /// One member, whose slow checkpoints pace its writes by the end of two bursts.
-    fn after_two_bursts() -> Cluster {
+    /// One member, whose backlog has just passed its limit beside a slow checkpoint.
+    fn paced_member() -> Cluster {
         let mut draw = Seed::new(0).draw(Purpose::Options, 0, 0);
-        let config = Config {
-            checkpoint_bytes: BACKLOG_BYTES / 64,
-            ..Config::default()
-        };
-        let mut cluster = Cluster::with_members(&mut draw, 2 * LATENCY, config, 1);
+        let mut cluster = Cluster::with_members(&mut draw, 2 * LATENCY, config(), 1);
         cluster.start().unwrap();
         slow_down(&mut cluster, 0, &mut draw);
-        for (ids, delay) in [(0..40, LATENCY), (40..200, Duration::from_secs(1))] {
-            let (arrival, mut pending) = (cluster.now + delay, ids.clone().count());
-            for id in ids {
-                cluster.deliver(0, arrival, call(RequestId(id), put("/key", 0)));
-            }
-            while pending > 0 {
-                let (_, outputs) = cluster.step().unwrap();
-                let is_done = |it: &&Output| matches!(it, Output::Reply { result: Ok(_), .. });
-                pending -= outputs.iter().filter(is_done).count();
-                assert!(cluster.now.since(arrival) < Duration::from_secs(2));
+        let key = "k".repeat(BURST_KEY_BYTES);
+        for id in 0..2 * BURST_WRITES {
+            cluster.deliver(0, cluster.now + LATENCY, call(RequestId(id), put(&key, 0)));
+            let is_done = |it: &Output| matches!(it, Output::Reply { result: Ok(_), .. });
+            while !cluster.step().unwrap().1.iter().any(is_done) {}
+            if cluster.members[0].replica.is_paced() {
+                return cluster;
             }
         }
-        cluster
-    }
-
-    #[test]
-    fn a_burst_waits_little_while_the_backlog_has_room() {
-        assert!(after_two_bursts().members[0].replica.is_paced());
+        panic!("writes of twice the limit are not paced");
     }
 
     #[test]
     fn a_paced_write_that_is_canceled_reports_overload() {
-        let mut cluster = after_two_bursts();
+        let mut cluster = paced_member();
         let (arrival, last) = (cluster.now + LATENCY, RequestId(220));
         for id in 200..=last.0 {
             cluster.deliver(0, arrival, call(RequestId(id), put("/key", 0)));
