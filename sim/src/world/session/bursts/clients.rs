@@ -59,7 +59,7 @@ pub(super) struct Scenario {
     pub is_overloaded: bool,
     /// How late the member runs each tick.
     pub lag: Duration,
-    /// The member serves each connection once in so many ticks.
+    /// The member serves each bursting connection once in so many ticks.
     pub round_ticks: usize,
     pub clients: Vec<Client>,
 }

@@ -107,7 +107,9 @@ impl Drill {
         if bystander.connection.as_ref().is_none_or(|it| it.open == 0) {
             bystander.queued.push_back(Call::Put(100_000));
         }
-        for client in (tick % self.round_ticks..self.clients.len()).step_by(self.round_ticks) {
+        // Between turns the bystander would be idle, and could rightly be sent away.
+        let others = (1 + tick % self.round_ticks..self.clients.len()).step_by(self.round_ticks);
+        for client in [BYSTANDER].into_iter().chain(others) {
             self.start_calls(client)?;
             self.keep_alive(client)?;
             self.move_frames(client, Direction::Input)?;
