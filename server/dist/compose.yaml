@@ -26,7 +26,7 @@ services:
       QUORATE_ADVERTISE_CLIENT_URLS: http://a:2379
       QUORATE_INITIAL_ADVERTISE_PEER_URLS: http://a:2380
     ports: ["127.0.0.1:2379:2379"]
-    volumes: ["a:/data"]
+    volumes: ["data-a:/data"]
   b:
     <<: *member
     environment:
@@ -35,7 +35,7 @@ services:
       QUORATE_ADVERTISE_CLIENT_URLS: http://b:2379
       QUORATE_INITIAL_ADVERTISE_PEER_URLS: http://b:2380
     ports: ["127.0.0.1:2381:2379"]
-    volumes: ["b:/data"]
+    volumes: ["data-b:/data"]
   c:
     <<: *member
     environment:
@@ -44,9 +44,10 @@ services:
       QUORATE_ADVERTISE_CLIENT_URLS: http://c:2379
       QUORATE_INITIAL_ADVERTISE_PEER_URLS: http://c:2380
     ports: ["127.0.0.1:2383:2379"]
-    volumes: ["c:/data"]
+    volumes: ["data-c:/data"]
 
+# Compose would take a name of one letter for a Windows drive.
 volumes:
-  a:
-  b:
-  c:
+  data-a:
+  data-b:
+  data-c:
