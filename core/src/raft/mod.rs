@@ -220,6 +220,8 @@ pub struct Raft {
     pub(crate) checkpoint_rate: Option<u64>,
     pub(crate) throttle: Throttle,
     throttled_since: Option<Instant>,
+    /// Since when it has been either throttled, or paced for a checkpoint.
+    slowed_since: Option<Instant>,
     write_slots: pacing::WriteSlots,
     priority_backoff: backoff::Backoff,
     slow_backoff: backoff::Backoff,

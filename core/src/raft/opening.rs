@@ -126,6 +126,7 @@ impl Raft {
             checkpoint_rate: None,
             throttle: Throttle::Off,
             throttled_since: None,
+            slowed_since: None,
             priority_backoff: Backoff::new(Reason::Priority, config.election_timeout),
             slow_backoff: Backoff::new(Reason::Slow, config.election_timeout),
             unreadable_backoff: Backoff::new(Reason::UnreadableSnapshot, config.election_timeout),

@@ -16,12 +16,6 @@ use crate::time::{Duration, Instant};
 /// altogether if they outrun a checkpoint.
 const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(2);
 
-/// A leader hands over once its checkpoints have delayed writes for this many election timeouts.
-const HANDOVER_TIMEOUTS: u32 = 30;
-
-/// Delays belong to one period unless they are this many election timeouts apart.
-const DELAY_GAP_TIMEOUTS: u32 = 5;
-
 /// The most forwarded writes whose slots are remembered. A forgotten one gets a later slot.
 const RESERVED_MAX: usize = 1 << 16;
 
@@ -31,8 +25,6 @@ pub(super) struct WriteSlots {
     /// The slots of forwarded writes, by sender and ticket. Such a write is refused until its slot
     /// has come, and its sender retries.
     reserved: BTreeMap<(NodeId, u64), Instant>,
-    /// The first and the latest time of the period in which checkpoints have delayed writes.
-    delays: Option<(Instant, Instant)>,
 }
 
 impl Raft {
@@ -90,9 +82,6 @@ impl Raft {
         let mut wait_max = 2 * self.config.election_timeout;
         if self.checkpoint_rate.is_some() && self.catch_up_rate(now).is_none() {
             wait_max += CHECKPOINT_EXTRA_WAIT.min(wait_max);
-            if self.write_slots.next > now + self.config.heartbeat_interval {
-                self.write_slots.delays = Some((self.delay_period(now).unwrap_or(now), now));
-            }
         }
         let due = self.write_slots.next.clamp(now, now + wait_max);
         self.write_slots.next = due + spacing;
@@ -126,30 +115,6 @@ impl Raft {
         let spacing = time_for(self.log.weight(persisted, through), rate);
         self.write_slots.next = next.max(now) + spacing.min(self.config.election_timeout);
         through
-    }
-
-    /// Transfers leadership if this leader's checkpoints have long delayed writes, while a quorum
-    /// of its peers kept up. A follower whose own are as slow announces the priority zero.
-    pub(super) fn maybe_hand_over_paced(&mut self, now: Instant) {
-        let timeout = self.config.election_timeout;
-        let wait = timeout * HANDOVER_TIMEOUTS;
-        let is_lasting = self
-            .delay_period(now)
-            .is_some_and(|it| now.since(it) >= wait);
-        let keeps_up = |node| {
-            let declined_at = self.progress(node).and_then(|it| it.health.declined_at);
-            self.could_lead(now, node) && declined_at.is_none_or(|it| now.since(it) >= wait)
-        };
-        if is_lasting && self.is_quorum(keeps_up) {
-            self.write_slots.delays = None;
-            self.transfer_to_best_voter(now);
-        }
-    }
-
-    /// Since when this leader's checkpoints have delayed writes, if they still do.
-    fn delay_period(&self, now: Instant) -> Option<Instant> {
-        let (first, last) = self.write_slots.delays?;
-        (now.since(last) <= self.config.election_timeout * DELAY_GAP_TIMEOUTS).then_some(first)
     }
 }
 

@@ -289,7 +289,6 @@ impl Raft {
         self.update_quorum_full(now);
         self.maybe_hand_over_stalled(now);
         self.maybe_hand_over_throttled(now);
-        self.maybe_hand_over_paced(now);
         self.timers
             .set(Timer::Heartbeat, now + self.config.heartbeat_interval);
         self.maybe_trim();

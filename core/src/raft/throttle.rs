@@ -1,11 +1,15 @@
 //! Stops the log from growing while a member cannot apply or save it fast enough, and moves
-//! leadership away from a leader that stays throttled.
+//! leadership away from a leader that stays throttled or paced.
 
 use crate::ids::Index;
 use crate::raft::progress::Progress;
 use crate::raft::role::RoleState;
 use crate::raft::{Payload, Raft};
 use crate::time::Instant;
+
+/// A peer counts as slow for this many election timeouts after it has announced the priority zero.
+/// That bridges the pauses between its slow checkpoints.
+const DECLINED_TIMEOUTS: u32 = 30;
 
 /// The writes that a leader refuses. A throttled follower writes and acknowledges no entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +45,8 @@ impl Raft {
     pub(crate) fn set_throttle(&mut self, now: Instant, throttle: Throttle) -> Throttle {
         let since = self.throttled_since.unwrap_or(now);
         self.throttled_since = (throttle != Throttle::Off).then_some(since);
+        let is_slowed = throttle != Throttle::Off || self.checkpoint_rate.is_some();
+        self.slowed_since = is_slowed.then_some(self.slowed_since.unwrap_or(now));
         core::mem::replace(&mut self.throttle, throttle)
     }
 
@@ -64,14 +70,26 @@ impl Raft {
     /// enough, because this member will acknowledge nothing as a follower either. Leadership
     /// therefore stays where it is if all members are throttled, even if the others recover a
     /// little sooner.
+    ///
+    /// Pacing counts like a throttle, unless the peers' checkpoints are slow too. Paced peers would
+    /// pass the tests, so they announce the priority zero.
     pub(super) fn maybe_hand_over_throttled(&mut self, now: Instant) {
-        let (RoleState::Leader(leadership), Some(since)) = (&self.role, self.throttled_since)
+        let (RoleState::Leader(leadership), Some(slowed_since)) = (&self.role, self.slowed_since)
         else {
+            return;
+        };
+        let timeout = self.config.election_timeout;
+        let is_faster = |node| {
+            let is_old = |at| now.since(at) >= timeout * DECLINED_TIMEOUTS;
+            (leadership.progress.get(&node))
+                .is_some_and(|it| it.health.declined_at.is_none_or(is_old))
+        };
+        let paced_since = Some(slowed_since).filter(|_| self.is_quorum(is_faster));
+        let Some(since) = paced_since.or(self.throttled_since) else {
             return;
         };
         // Tests advance cluster time, while clients may be unable to renew their TTLs. So they take
         // only the last election timeout of the wait, and the rest counts as an outage.
-        let timeout = self.config.election_timeout;
         if !self.slow_backoff.allows(now + timeout, since) {
             return;
         }

@@ -53,8 +53,10 @@ pub(super) struct Schedule {
     progress: Option<Progress>,
     /// The time that the previous checkpoint took after its last report, unless it was stuck.
     last_tail: Duration,
-    /// Whether the checkpoint is so slow that the next will be due before it ends.
+    /// Whether the checkpoint paces writes, or is so slow that the next will be due before it ends.
     pub(super) is_saturated: bool,
+    /// The backlog when writes were last paced, unless it has been lower since.
+    paced_backlog: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -86,6 +88,7 @@ impl Schedule {
             progress: None,
             last_tail: Duration::ZERO,
             is_saturated: false,
+            paced_backlog: 0,
         }
     }
 
@@ -180,6 +183,7 @@ impl Schedule {
         is_leader: bool,
     ) -> Option<u64> {
         self.is_saturated = false;
+        self.paced_backlog = self.paced_backlog.min(self.backlog());
         // A checkpoint that is due may have to wait until a large removal is recorded.
         let is_pending = self.in_flight() || self.is_large();
         if !is_pending || !self.has_reports || self.is_failing() {
@@ -198,11 +202,17 @@ impl Schedule {
             return None;
         }
         let room = backlog_max.checked_sub(backlog)?;
+        (self.paced_backlog, self.is_saturated) = (backlog, true);
         // These bytes make up the next checkpoint, beside which writes need room too. A follower
         // takes more, so that it keeps up with a leader whose checkpoints are about as slow.
         let next_max = backlog_max / 4 * if is_leader { 2 } else { 3 };
         let share = next_max.saturating_sub(self.bytes).clamp(room / 4, room);
         Some(estimate.rate_for(share))
+    }
+
+    /// The backlog beyond both `limit` and what pacing has admitted.
+    pub(super) fn unpaced_excess(&self, limit: usize) -> usize {
+        self.backlog().saturating_sub(limit.max(self.paced_backlog))
     }
 
     pub(super) fn begin(&mut self, applied: LogId) {

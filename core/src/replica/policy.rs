@@ -169,7 +169,7 @@ impl Replica {
         self.raft.checkpoint_rate.is_some()
     }
 
-    /// Whether the current checkpoint is so slow that the next will be due before it ends.
+    /// Whether a checkpoint paces writes, or is so slow that the next will be due before it ends.
     #[must_use]
     pub const fn has_slow_checkpoint(&self) -> bool {
         self.schedule.is_saturated
@@ -200,10 +200,14 @@ impl Replica {
             |bytes: usize, limit: Option<usize>| bytes.saturating_sub(limit.unwrap_or(bytes));
         let unsaved = excess(self.schedule.backlog(), limit.filter(|_| !self.is_paced()));
         let unapplied = excess(self.raft.unapplied_bytes(), self.policy.apply_backlog_max);
-        let throttle = match unsaved.max(unapplied) {
-            0 if !self.schedule.awaits_space() => Throttle::Off,
-            bytes if excess(bytes, self.policy.apply_backlog_max) == 0 => Throttle::NewData,
-            _ => Throttle::AllWrites,
+        // Paced writes must not use up the margin for deletes and keepalives.
+        let in_margin = limit.map_or(0, |it| self.schedule.unpaced_excess(it));
+        let throttle = if unsaved.max(unapplied) == 0 && !self.schedule.awaits_space() {
+            Throttle::Off
+        } else if excess(in_margin.max(unapplied), self.policy.apply_backlog_max) == 0 {
+            Throttle::NewData
+        } else {
+            Throttle::AllWrites
         };
         let before = self.raft.set_throttle(now, throttle);
         if before != Throttle::Off && throttle == Throttle::Off && self.raft.is_leader() {

@@ -1,5 +1,6 @@
 //! B16: while slow checkpoints progress, no write fails or nears its timeout. Leadership moves
-//! only if the leader's alone are slow. A burst that fits in the backlog is not delayed.
+//! only if the leader's alone are slow, and then soon. A burst that fits in the backlog is not
+//! delayed.
 //!
 //! The main simulation paces writes too, but its other faults would excuse their failures.
 
@@ -17,6 +18,8 @@ use crate::rng::Draw;
 const BACKLOG_BYTES: usize = 128 << 10;
 const DURATION: Duration = Duration::from_secs(45);
 const WAIT_MAX: Duration = Duration::from_secs(3);
+/// A leader with healthy peers hands over after an election timeout, and a few heartbeats.
+const HANDOVER_TIME: Duration = Duration::from_secs(2);
 /// So many writes with keys of this size nearly fill the backlog.
 const BURST_WRITES: u64 = 100;
 const BURST_KEY_BYTES: usize = 1_000;
@@ -36,9 +39,13 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
         let member = *draw.pick(&[0, 1, 2]) % members;
         return burst(&mut cluster, member);
     }
-    write(&mut cluster, leader)?;
-    let has_moved = cluster.leader() != Some(leader);
     let must_move = (members, slow.len()) == (3, 1);
+    write(
+        &mut cluster,
+        leader,
+        if must_move { HANDOVER_TIME } else { DURATION },
+    )?;
+    let has_moved = cluster.leader() != Some(leader);
     ensure(has_moved == must_move, "B16", &[leader], || {
         format!("of {members} members, {slow:?} are slow, and leadership has moved: {has_moved}")
     })
@@ -67,9 +74,10 @@ fn slow_down(cluster: &mut Cluster, index: usize, draw: &mut Draw) {
     cluster.send(index, Input::CheckpointProgress { done: 1, total: 1 });
 }
 
-/// Two clients write for [`DURATION`], or until another member leads.
-fn write(cluster: &mut Cluster, leader: usize) -> Verdict {
-    let (end, mut last_id) = (cluster.now + DURATION, 0);
+/// Two clients write for [`DURATION`], until another member leads, or until `paced_max` after the
+/// leader has begun to pace them.
+fn write(cluster: &mut Cluster, leader: usize, paced_max: Duration) -> Verdict {
+    let (mut end, mut last_id) = (cluster.now + DURATION, 0);
     let mut pending = BTreeMap::<RequestId, Instant>::new();
     while cluster.now < end && cluster.leader().is_none_or(|it| it == leader) {
         while pending.len() < 2 {
@@ -86,6 +94,9 @@ fn write(cluster: &mut Cluster, leader: usize) -> Verdict {
                     format!("a write fails beside a slow checkpoint: {result:?}")
                 })?;
             }
+        }
+        if cluster.members[leader].replica.is_paced() {
+            end = end.min(cluster.now + paced_max);
         }
         let is_late = pending.values().any(|&it| cluster.now.since(it) > WAIT_MAX);
         ensure(!is_late, "B16", &[leader], || {
@@ -119,6 +130,7 @@ fn burst(cluster: &mut Cluster, member: usize) -> Verdict {
 #[cfg(test)]
 mod tests {
     use quorate_core::RequestError;
+    use quorate_core::store::v3::Request;
 
     use super::*;
     use crate::rng::{Purpose, Seed};
@@ -172,6 +184,46 @@ mod tests {
     }
 
     #[test]
+    fn paced_writes_leave_the_whole_margin_for_keepalives() {
+        let mut cluster = paced_member();
+        let mut policy = cluster.members[0].replica.policy().clone();
+        // Production's proportion.
+        policy.apply_backlog_max = Some(BACKLOG_BYTES / 4);
+        cluster.send(0, Input::SetPolicy(policy));
+        // Sixteen writes at a time outrun the checkpoint, even with the longest delay.
+        let (key, mut id) = ("k".repeat(BURST_KEY_BYTES), 2 * BURST_WRITES);
+        let (end, mut pending) = (cluster.now + DURATION, 0);
+        while !cluster.members[0].replica.holdings().is_throttled {
+            assert!(cluster.now < end, "the writes are never stopped");
+            for _ in pending..16 {
+                id += 1;
+                cluster.deliver(0, cluster.now + LATENCY, call(RequestId(id), put(&key, 0)));
+            }
+            let is_reply = |it: &&Output| matches!(it, Output::Reply { .. });
+            pending = 16 - cluster.step().unwrap().1.iter().filter(is_reply).count();
+        }
+        let keepalive = RequestId(id + 1);
+        cluster.deliver(
+            0,
+            cluster.now + LATENCY,
+            call(keepalive, Request::Renew(vec![1])),
+        );
+        assert_eq!(error_of(&mut cluster, keepalive), None);
+    }
+
+    fn error_of(cluster: &mut Cluster, id: RequestId) -> Option<RequestError> {
+        loop {
+            for output in cluster.step().unwrap().1 {
+                if let Output::Reply { request, result } = output
+                    && request == id
+                {
+                    return result.err();
+                }
+            }
+        }
+    }
+
+    #[test]
     fn a_paced_write_that_is_canceled_reports_overload() {
         let mut cluster = paced_member();
         let (arrival, last) = (cluster.now + LATENCY, RequestId(220));
@@ -179,14 +231,6 @@ mod tests {
             cluster.deliver(0, arrival, call(RequestId(id), put("/key", 0)));
         }
         cluster.deliver(0, arrival, Input::Cancel { request: last });
-        loop {
-            for output in cluster.step().unwrap().1 {
-                if let Output::Reply { request, result } = output
-                    && request == last
-                {
-                    return assert_eq!(result.err(), Some(RequestError::Busy));
-                }
-            }
-        }
+        assert_eq!(error_of(&mut cluster, last), Some(RequestError::Busy));
     }
 }
