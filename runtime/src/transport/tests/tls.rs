@@ -355,8 +355,9 @@ async fn without_a_certificate_only_a_member_listed_with_http_and_its_key_connec
                 ..impostor
             };
         }
-        a.start_initialized(&record);
+        // B counts the refusals of A's dials until it knows the members, so it starts first.
         b.start_initialized(&record);
+        a.start_initialized(&record);
         let incoming = dial(
             &a.transport().network,
             &a.first_peer(),
