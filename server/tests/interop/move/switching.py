@@ -239,6 +239,9 @@ def a_client_left_on_etcd_neither_writes_nor_shares_a_lock(server, etcd):
         for member in move.etcd.members:
             assert "corrupt" in member.send("POST", "/v3/kv/put", {"key": b64("a")}).text
         waiter = contend(move.quorate)
+        # etcdctl gives up if a member is killed during its first calls.
+        queue, leader = {"key": b64("shared/"), "range_end": b64("shared0")}, move.quorate.leader()
+        eventually("the waiter's key", lambda: leader.call("kv/range", **queue)["count"] == "2")
         move.quorate.leader().stop()
         move.etcd.stop()
         time.sleep(1)
