@@ -1,6 +1,7 @@
 //! Tests that Raft and the probes keep running whatever clients do, and that clients cannot exhaust
 //! the metrics port.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
 use std::thread;
@@ -12,12 +13,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, TIMEOUT, free_port};
 use crate::support::harness::TestServer;
-use crate::support::http2::{END_HEADERS, END_STREAM, HEADERS, RST_STREAM, frame, opening};
+use crate::support::http2::{
+    END_HEADERS, END_STREAM, HEADERS, RST_STREAM, SETTINGS, WINDOW_UPDATE, frame, opening,
+};
 
 const LIVENESS: [&str; 2] = ["/livez", "/health?exclude=NOSPACE&serializable=true"];
 
@@ -187,45 +191,72 @@ async fn a_probe_evicts_idle_connections_to_the_metrics_port() {
     assert_eq!(idle[149].get("/livez").await.status, 200);
 }
 
-/// Sends HTTP/2 requests for `/metrics` with no window for their responses, whatever the server's
-/// settings say. Returns how many are answered with 200, each of which the server must hold.
-async fn unread_scrapes(stream: &mut TcpStream, requests: u32) -> u32 {
-    /// `:status: 200` in HPACK's static table.
-    const STATUS_200: u8 = 0x88;
+/// HTTP/2 requests for `/metrics` on one connection, with no window for their responses.
+struct UnreadScrapes {
+    stream: TcpStream,
+    unanswered: BTreeSet<u32>,
+    /// Those that are answered with 200, each of which the server must hold until it is read.
+    served: usize,
+}
 
-    // SETTINGS_INITIAL_WINDOW_SIZE is 0.
-    let mut out = opening(&[0, 4, 0, 0, 0, 0]);
-    for number in 0..requests {
-        // In HPACK: GET, http, the path `/metrics` and the authority `a`.
-        let get = b"\x82\x86\x04\x08/metrics\x01\x01a";
-        let flags = END_STREAM | END_HEADERS;
-        out.extend(frame(HEADERS, flags, 2 * number + 1, get));
-    }
-    stream.write_all(&out).await.expect("the server reads");
-
-    let (mut answered, mut held) = (std::collections::BTreeSet::new(), 0);
-    let mut header = [0; 9];
-    while answered.len() < requests as usize && stream.read_exact(&mut header).await.is_ok() {
-        let [a, b, c, kind, _, id @ ..] = header;
-        let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
-        stream
-            .read_exact(&mut payload)
-            .await
-            .expect("a whole frame");
-        if matches!(kind, HEADERS | RST_STREAM) && answered.insert(id) {
-            held += u32::from(kind == HEADERS && payload[0] == STATUS_200);
+impl UnreadScrapes {
+    /// Sends all at once, whatever the server's settings say.
+    async fn send(address: SocketAddr, requests: u32) -> Self {
+        let unanswered = BTreeSet::from_iter((0..requests).map(|number| 2 * number + 1));
+        // SETTINGS_INITIAL_WINDOW_SIZE is 0.
+        let mut out = opening(&[0, 4, 0, 0, 0, 0]);
+        for &id in &unanswered {
+            // In HPACK: GET, http, the path `/metrics` and the authority `a`.
+            let get = b"\x82\x86\x04\x08/metrics\x01\x01a";
+            out.extend(frame(HEADERS, END_STREAM | END_HEADERS, id, get));
+        }
+        let mut stream = TcpStream::connect(address).await.expect("a connection");
+        stream.write_all(&out).await.expect("the server reads");
+        Self {
+            stream,
+            unanswered,
+            served: 0,
         }
     }
-    held
+
+    /// Reads frames until all requests are answered, the connection ends, or it stays silent for
+    /// `silence`.
+    async fn read(&mut self, silence: Duration) -> Result<(), Elapsed> {
+        /// `:status: 200` in HPACK's static table.
+        const STATUS_200: u8 = 0x88;
+
+        let mut header = [0; 9];
+        while !self.unanswered.is_empty()
+            && timeout(silence, self.stream.peek(&mut [0])).await?.is_ok()
+            && self.stream.read_exact(&mut header).await.is_ok()
+        {
+            let [a, b, c, kind, _, id @ ..] = header;
+            let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
+            let read = self.stream.read_exact(&mut payload).await;
+            read.expect("a whole frame");
+            let is_answer = matches!(kind, HEADERS | RST_STREAM);
+            if is_answer && self.unanswered.remove(&u32::from_be_bytes(id)) {
+                self.served += usize::from(kind == HEADERS && payload[0] == STATUS_200);
+            }
+        }
+        Ok(())
+    }
+
+    async fn open_windows(&mut self) {
+        let window = (1_u32 << 30).to_be_bytes();
+        let streams = frame(SETTINGS, 0, 0, &[&[0, 4][..], &window].concat());
+        let out = [streams, frame(WINDOW_UPDATE, 0, 0, &window)].concat();
+        self.stream.write_all(&out).await.expect("the server reads");
+    }
 }
 
 #[tokio::test]
 #[ignore = "a flood; the `stress` gate runs it"]
 async fn unread_metrics_are_bounded_on_the_metrics_port() {
     let (_member, address) = with_metrics_port().await;
-    let mut stream = TcpStream::connect(address).await.expect("a connection");
-    let held = timeout(TIMEOUT, unread_scrapes(&mut stream, 1000)).await;
-    assert_eq!(held.expect("a response to each request"), 4);
+    let mut scrapes = UnreadScrapes::send(address, 1000).await;
+    scrapes.read(TIMEOUT).await.expect("a response to each");
+    assert_eq!(scrapes.served, 4);
     for target in ["/livez", "/metrics"] {
         assert_eq!(status(address, target).await, 200, "{target}");
     }
@@ -233,17 +264,24 @@ async fn unread_metrics_are_bounded_on_the_metrics_port() {
 
 #[tokio::test]
 #[ignore = "a flood; the `stress` gate runs it"]
-async fn unread_metrics_on_a_client_port_fit_the_budget() {
+async fn unread_metrics_on_a_client_port_fit_the_budget_and_the_rest_waits() {
     const BUDGET: usize = 16 << 20;
+    const REQUESTS: u32 = 400;
 
     let member = Cluster::start(1, &[&format!("--client-memory-bytes={BUDGET}")]).await;
     let length = member.get(0, "/metrics").await.body.len();
-    let stream = TcpStream::connect(member.addresses()[0]).await;
-    let mut stream = stream.expect("a connection");
-    let held = timeout(TIMEOUT, unread_scrapes(&mut stream, 1000)).await;
-    let held = held.expect("a response to each request") as usize;
+    assert!(REQUESTS as usize * length > 2 * BUDGET, "too few requests");
+    let mut scrapes = UnreadScrapes::send(member.addresses()[0], REQUESTS).await;
+    let read = scrapes.read(Duration::from_secs(10)).await;
+    let held = scrapes.served;
     assert!(
         held > 0 && held * length < BUDGET,
         "{held} of {length} bytes"
     );
+    assert!(read.is_err(), "no request is held back");
+
+    let waiting = scrapes.unanswered.len();
+    scrapes.open_windows().await;
+    scrapes.read(TIMEOUT).await.expect("a response to each");
+    assert_eq!(scrapes.served - held, waiting);
 }
