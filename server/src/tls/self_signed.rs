@@ -56,6 +56,8 @@ fn generate(hosts: &[ServerName<'_>]) -> Result<(String, String), rcgen::Error> 
     params
         .distinguished_name
         .push(DnType::CommonName, "quorate");
+    // The verifier of Python's `cryptography`, which aioquic uses, demands this of every server.
+    params.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
 }
@@ -68,4 +70,19 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     files::rename(&new, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use x509_parser::oid_registry::OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER;
+    use x509_parser::pem::parse_x509_pem;
+
+    #[test]
+    fn the_certificate_has_an_authority_key_identifier() {
+        let (text, _) = super::generate(&[]).expect("a certificate");
+        let (_, pem) = parse_x509_pem(text.as_bytes()).expect("PEM");
+        let certificate = pem.parse_x509().expect("X.509");
+        let extension = certificate.get_extension_unique(&OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER);
+        assert!(matches!(extension, Ok(Some(_))), "{extension:?}");
+    }
 }
