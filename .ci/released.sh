@@ -249,19 +249,30 @@ extend_released_manual() {
         fail "these metrics have changed"
 }
 
+# name_failures GATE: prints GATE::TEST for each failure that Node's test runner names in the log,
+# so that a listed test does not excuse the others. Without such names, it prints the gate.
+name_failures() {
+    sed -n "1,/^✖ failing tests:$/d; s/^✖ \(.*\) (.*)$/$1::\1/p" "$scratch/$1.log" |
+        tr ' ' _ | grep . || echo "$1"
+}
+
 # QUORATE_CASES selects the gates whose name contains it.
 gate_released_scripts() {
+    local failed
     list_released_gates | grep -F "${QUORATE_CASES:-}" >"$scratch/gates" || fail "no gate matches"
     echo "running these gates of $release: $(xargs <"$scratch/gates")"
     need_release "$release"
     need_server
     extend_released_manual
     enter_released_tests
-    touch "$scratch/failed"
+    touch "$scratch/failed-gates"
     # shellcheck disable=SC2016 # The inner shell expands these.
     xargs -r -a "$scratch/gates" -P "${server_jobs:?}" -n 1 bash -c '
         bash .ci/run --gate "$1" >"$0/$1.log" 2>&1 && echo "$1 passed" && exit
         printf "%s failed:\n%s\n" "$1" "$(tail -n 40 "$0/$1.log")"
-        echo "$1" >>"$0/failed"' "$scratch"
+        echo "$1" >>"$0/failed-gates"' "$scratch"
+    while read -r failed; do
+        name_failures "$failed"
+    done <"$scratch/failed-gates" >"$scratch/failed"
     expect_listed_failures
 }
