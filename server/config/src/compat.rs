@@ -3,6 +3,7 @@
 //! Other crates can construct [`Options`], so it cannot gain a field. It carries the parsed
 //! settings in a private field of its `cluster`, and its own fields override them.
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -107,6 +108,11 @@ pub struct Extended {
     pub v3: V3Options,
     parsed: Settings,
 }
+
+// These impls are part of the released API, also for `Cluster`. The compiler does not derive them
+// because cipher suites refer to trait objects, but those are constants that no panic can change.
+impl RefUnwindSafe for Extended {}
+impl UnwindSafe for Extended {}
 
 impl Options {
     /// The settings that have no field of their own here.
