@@ -8,7 +8,7 @@ import time
 from deployment import Move
 from interop.etcd.routes import minor_version
 from interop.etcd.workload import ALL, ROOT_PASSWORD, Client, Workload
-from launcher import b64, equal, eventually, open_stream, request
+from launcher import Process, b64, equal, eventually, open_stream, request
 
 
 def put(client, key, value="value", **fields):
@@ -147,6 +147,21 @@ def a_long_backlog_is_read_from_a_snapshot(server, etcd):
         compare(move, 2)
 
 
+def a_second_watch_takes_over_from_one_that_is_behind(server, etcd):
+    with Move(server, etcd, proxies=False) as move:
+        bench = ["bench", "--api=v3", f"--endpoints={move.etcd.endpoints}"]
+        move.restore()
+        move.ctl(*bench, "--requests=8000")
+        # With these writes, both watches deliver the revisions around the takeover.
+        with Process(f"{server}ctl", *bench, "--rate=300", "--duration=60s"):
+            move.follow()
+            move.ready(180)
+        put(Client(move.etcd), "last")
+        move.ready()
+        assert "opening a second watch" in move.process.output()
+        compare(move, 2)
+
+
 def a_planted_difference_refuses_the_switch(server, etcd):
     with Move(server, etcd) as move, Move(server, etcd) as other:
         source = Client(move.etcd)
@@ -215,6 +230,7 @@ CASES = [
     the_copy_only_serves_reads_and_expires_nothing,
     only_a_restore_for_a_move_suspends_expiry,
     a_long_backlog_is_read_from_a_snapshot,
+    a_second_watch_takes_over_from_one_that_is_behind,
     a_planted_difference_refuses_the_switch,
     a_compaction_that_overtakes_the_copy_breaks_it,
     users_follow_and_must_be_equal,

@@ -14,15 +14,16 @@ use quorate_backup::etcd::History;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::fault::Fault;
+use super::live_watch::{LiveWatch, Outcome};
 use super::revision::Revision;
 use super::spool::Spool;
 use crate::error::Error;
 use crate::follower::cluster::Cluster;
 use crate::follower::snapshot;
-use crate::follower::source_watch::{SourceWatch, Update, revision_of};
+use crate::follower::source_watch::{SourceWatch, revision_of};
 use crate::moving::plan::Side;
 
 /// With this much in the queue, reading pauses until half of it has been replayed.
@@ -84,13 +85,14 @@ impl<'a> Feed<'a> {
             }
             (Side::Etcd, WATCHED_LAG_MAX..) => self.read_backlog(latest).await?,
             (Side::Etcd, UNFRAGMENTED_LAG_MAX..) => {
-                let mut watch = SourceWatch::open_in_fragments(self.primary, last).await?;
+                let watch = SourceWatch::open_in_fragments(self.primary, last).await?;
+                let mut watch = LiveWatch::new(watch);
                 while self.last() < latest {
                     self.receive(&mut watch, &self.spool).await?;
                 }
-                SourceWatch::open(self.primary, b"", self.last()).await?
+                LiveWatch::new(self.watch_after(self.last()).await?)
             }
-            _ => SourceWatch::open(self.primary, b"", last).await?,
+            _ => LiveWatch::new(self.watch_after(last).await?),
         };
         while side == Side::Quorate || watch.lag() < WATCHED_LAG_MAX {
             if self.spool.borrow().bytes > SPOOL_BYTES_MAX {
@@ -106,19 +108,28 @@ impl<'a> Feed<'a> {
         self.spool.borrow().last
     }
 
-    async fn receive(&self, watch: &mut SourceWatch, spool: &RefCell<Spool>) -> Result<(), Fault> {
-        match watch.next().await {
-            Update::Events(events, _) => {
-                self.arrived.notify_one();
-                for event in events {
-                    spool.borrow_mut().push(&event).map_err(disk_fault)?;
-                }
+    async fn watch_after(&self, revision: i64) -> Result<SourceWatch, Error> {
+        SourceWatch::open(self.primary, b"", revision).await
+    }
+
+    async fn receive(&self, watch: &mut LiveWatch, spool: &RefCell<Spool>) -> Result<(), Fault> {
+        if self.side == Side::Etcd && watch.needs_successor() {
+            let latest = self.primary.revision().await?.max(spool.borrow().last);
+            debug!(lag = watch.lag(), "opening a second watch to catch up");
+            let successor = self.watch_after(latest).await?;
+            watch.set_successor(successor, Spool::new(self.directory, latest));
+        }
+        let received = watch.receive(spool).await;
+        // After an error, some revisions may have been queued too.
+        self.arrived.notify_one();
+        match received.map_err(disk_fault)? {
+            Outcome::Queued => {
                 // A busy watch must leave time for the replay, which runs in the same task.
                 tokio::task::yield_now().await;
                 Ok(())
             }
-            Update::Gap => Err(gap(self.side, spool.borrow().last)),
-            Update::Ended => {
+            Outcome::Gap => Err(gap(self.side, spool.borrow().last)),
+            Outcome::Ended => {
                 self.primary.client.fail_over().await;
                 Err(Error::new(format!("the watch on {} has ended", self.side)).into())
             }
@@ -126,13 +137,13 @@ impl<'a> Feed<'a> {
     }
 
     /// Reads the revisions through `latest` from a snapshot, and watches the later ones meanwhile.
-    async fn read_backlog(&self, latest: i64) -> Result<SourceWatch, Fault> {
+    async fn read_backlog(&self, latest: i64) -> Result<LiveWatch, Fault> {
         let (last, began) = (self.last(), Instant::now());
         info!(
             revisions = latest - last,
             "reading the backlog from a snapshot of etcd"
         );
-        let mut watch = SourceWatch::open(self.primary, b"", latest).await?;
+        let mut watch = LiveWatch::new(self.watch_after(latest).await?);
         let later = RefCell::new(Spool::new(self.directory, latest));
         let download = async {
             let file = snapshot::download(self.primary, "Reading history", Some(self.directory));

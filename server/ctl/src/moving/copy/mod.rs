@@ -9,6 +9,7 @@ mod fault;
 mod feed;
 mod large_revision;
 mod leases;
+mod live_watch;
 mod replay;
 mod revision;
 mod spool;
