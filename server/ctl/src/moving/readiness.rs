@@ -27,6 +27,9 @@ use crate::policy::Policy;
 const LAG_MAX: Duration = Duration::from_secs(3);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Shorter than `CHECK_TIMEOUT`, so that the finding can name a frozen member.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// Streams open and close while they are counted, so an excess must show in this many counts.
 const STREAM_COUNTS: usize = 5;
 
@@ -227,7 +230,8 @@ impl Readiness<'_> {
             if is_stopped(url).await {
                 stopped += 1;
             } else {
-                let id = self.member_at(url).await?;
+                let id = timeout(MEMBER_TIMEOUT, self.member_at(url)).await;
+                let id = id.map_err(|_| Error::new(format!("{url} does not respond")))??;
                 missing.retain(|member| member.id != id);
             }
         }

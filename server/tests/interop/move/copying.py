@@ -162,6 +162,16 @@ def a_second_watch_takes_over_from_one_that_is_behind(server, etcd):
         compare(move, 2)
 
 
+def the_status_names_a_frozen_member(server, etcd):
+    with Move(server, etcd, 3, proxies=False) as move:
+        move.start()
+        leader = move.etcd.leader()
+        frozen = next(it for it in reversed(move.etcd.members) if it is not leader)
+        frozen.child.send_signal(signal.SIGSTOP)
+        text = f"{frozen.url} does not respond"
+        eventually(text, lambda: text in str(move.status()), 90)
+
+
 def a_planted_difference_refuses_the_switch(server, etcd):
     with Move(server, etcd) as move, Move(server, etcd) as other:
         source = Client(move.etcd)
@@ -231,6 +241,7 @@ CASES = [
     only_a_restore_for_a_move_suspends_expiry,
     a_long_backlog_is_read_from_a_snapshot,
     a_second_watch_takes_over_from_one_that_is_behind,
+    the_status_names_a_frozen_member,
     a_planted_difference_refuses_the_switch,
     a_compaction_that_overtakes_the_copy_breaks_it,
     users_follow_and_must_be_equal,
