@@ -71,6 +71,18 @@ list_release_profiles() {
             "\(.target.name) \(.profile | [.opt_level, .overflow_checks])"' | sort
 }
 
+refuse_mixed_versions() {
+    local mixed=${scratch:?}/mixed
+    mkdir "$mixed"
+    ln -s "${quorate:?}" "$mixed/quorate"
+    printf '#!/bin/sh\necho quoratectl version: 0.0.1\n' >"$mixed/quoratectl"
+    chmod +x "$mixed/quoratectl"
+    if server/dist/build --binaries "$mixed" --output "$mixed/output" 2>"$mixed/log"; then
+        fail "programs of two versions were packaged"
+    fi
+    grep 'quoratectl has 0.0.1' "$mixed/log"
+}
+
 # Makes a release from the debug programs. Then it installs quorate from the Debian package, the
 # crates and a git URL, outside the checkout, and tries each copy.
 gate_rehearsal() {
@@ -81,6 +93,8 @@ gate_rehearsal() {
     need_server
     local out=$scratch/release checkout=$PWD patches crate programs
     local options=("${dev_profile[@]:?}" --config profile.dev.package.quorate-core.opt-level=0)
+    python3 .ci/tests/publishing.py
+    refuse_mixed_versions
     server/dist/release --output "$out" "$(dpkg --print-architecture)=$(dirname "$quorate")"
     # The installations overwrite the programs in target/debug.
     rm -f "${run_directory:?}"/*.built
