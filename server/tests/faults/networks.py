@@ -213,6 +213,9 @@ def restarted_sidecar(server):
     with keeps_leader(network) as (leader, freeze), Process(*network.enter(leader), *relay) as it:
         for _ in range(3):
             network.await_connections(leader, 15006)
+            # After a connection of less than 0.1 s, a follower keeps backing off. It could then
+            # find the port closed only during the freeze, which looks like a crash.
+            time.sleep(0.5)
             it.stop()
             for n in NUMBERS * 10:
                 assert network.put(n), "a write failed"
