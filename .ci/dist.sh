@@ -74,7 +74,7 @@ list_release_profiles() {
 refuse_mixed_versions() {
     local mixed=${scratch:?}/mixed
     mkdir "$mixed"
-    ln -s "${quorate:?}" "$mixed/quorate"
+    ln -s --relative "${quorate:?}" "$mixed/quorate"
     printf '#!/bin/sh\necho quoratectl version: 0.0.1\n' >"$mixed/quoratectl"
     chmod +x "$mixed/quoratectl"
     if server/dist/build --binaries "$mixed" --output "$mixed/output" 2>"$mixed/log"; then
