@@ -497,6 +497,8 @@ impl Raft {
         }
         if self.held.is_some_and(|held| self.is_repaired(held)) {
             self.held = None;
+            // Its turn to campaign may have passed during the repair.
+            self.repeat_if_hurrying(now);
         }
         if !self.disk_full {
             self.allowance.refill();

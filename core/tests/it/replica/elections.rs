@@ -2,12 +2,12 @@
 
 use quorate_core::raft::MessageBody;
 use quorate_core::replica::Input;
-use quorate_core::{Config, LogId, Term};
+use quorate_core::{Config, Index, LogId, Term};
 
 use crate::fixtures::{
     PRE_VOTE_GRANTED, VOTE_GRANTED, VOTE_REJECTED, append, conflict, id, matched, set,
 };
-use crate::harness::{Completion, Member};
+use crate::harness::{Completion, Member, entry};
 
 /// A candidate for term 1. Its own vote is not durable, so it has not requested any votes yet.
 fn candidate_with_unsynced_vote() -> Member {
@@ -104,19 +104,20 @@ fn a_leader_with_a_stalled_disk_transfers_leadership() {
     assert!(has_transferred(&member));
 }
 
+/// Whether the member, whose log ends at 2@1, requests pre-votes during the next interval.
+fn campaigns_within_a_heartbeat(member: &mut Member) -> bool {
+    member.outputs.clear();
+    for _ in 0..20 {
+        member.advance_clock(Config::default().heartbeat_interval / 20);
+        member.poll();
+    }
+    let pre_vote = MessageBody::PreVote { last: id(2, 1) };
+    member.outputs.count_sent(&pre_vote) > 0
+}
+
 /// Among five voters the candidate can win without this member, whose next term would depose it.
 #[test]
 fn a_hurrying_member_waits_for_a_candidate_whose_log_is_shorter() {
-    let heartbeat = Config::default().heartbeat_interval;
-    let pre_vote = MessageBody::PreVote { last: id(2, 1) };
-    let campaigns_within_a_heartbeat = |member: &mut Member| {
-        member.outputs.clear();
-        for _ in 0..20 {
-            member.advance_clock(heartbeat / 20);
-            member.poll();
-        }
-        member.outputs.count_sent(&pre_vote) > 0
-    };
     let mut member = Member::first_of(5).into_follower(2);
     let peer = member.node_id(2);
     member.input(Input::PeerGone { peer });
@@ -129,4 +130,20 @@ fn a_hurrying_member_waits_for_a_candidate_whose_log_is_shorter() {
     member.deliver(3, 2, vote);
     assert_eq!(member.outputs.count_sent(&VOTE_REJECTED), 1);
     assert!(!campaigns_within_a_heartbeat(&mut member));
+}
+
+/// Its log may be the only one that can win.
+#[test]
+fn a_hurrying_member_campaigns_once_its_repair_ends() {
+    let mut member = Member::first_of_recovered(3, |it| it.held = Some(Index(2))).into_follower(1);
+    member.write_completion = Completion::Manual;
+    member.deliver(2, 1, append(id(1, 1), &[entry(2, 1)], 1));
+    let peer = member.node_id(2);
+    member.input(Input::PeerGone { peer });
+    assert!(!campaigns_within_a_heartbeat(&mut member));
+    assert_eq!(member.replica.raft().leader(), None);
+
+    member.complete_write();
+    assert_eq!(member.replica.raft().repairing(), None);
+    assert!(campaigns_within_a_heartbeat(&mut member));
 }

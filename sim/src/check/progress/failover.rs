@@ -41,10 +41,12 @@ struct Suspicion {
 #[derive(Clone, Copy, Debug)]
 struct Campaign {
     since: Instant,
-    /// The latest request for pre-votes, its own or a rival's, or else `since`.
+    /// The latest of `since`, a repair's end, and a request for pre-votes, its own or a rival's.
     asked_at: Instant,
     /// Whether another member campaigns too, for which this one may wait.
     has_rival: bool,
+    /// As of the previous check.
+    was_repairing: bool,
 }
 
 impl Member {
@@ -148,7 +150,8 @@ fn hints_are_followed(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
         let wait_max = 6 * suspicion.round_trip + config.heartbeat_interval;
         return fail(waited <= wait_max, "still follows a silent leader");
     }
-    let Some(campaign) = suspicion.campaign else {
+    let is_repairing = raft.repairing().is_some();
+    let Some(mut campaign) = suspicion.campaign else {
         let has_timed_out = raft.age(now) >= Some(config.election_timeout);
         let wait_min = suspicion.round_trip * 3 / 2 + config.heartbeat_interval / 4;
         fail(
@@ -162,6 +165,7 @@ fn hints_are_followed(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
             since: now,
             asked_at: now,
             has_rival: false,
+            was_repairing: is_repairing,
         });
         record.failover.suspicion = Some(suspicion);
         return Ok(());
@@ -170,7 +174,16 @@ fn hints_are_followed(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
     let is_isolated = replica.impairment() == Some(Impairment::Isolated);
     let is_early = leaderless < config.election_timeout * 3 / 2;
     fail(!(is_isolated && is_early), "sends its clients away")?;
-    let may_lead = raft.configuration().is_voter(raft.id()) && raft.repairing().is_none();
+    // A member must not campaign during a repair, so that time is no pause.
+    if campaign.was_repairing {
+        campaign.asked_at = now;
+    }
+    campaign.was_repairing = is_repairing;
+    record.failover.suspicion = Some(Suspicion {
+        campaign: Some(campaign),
+        ..suspicion
+    });
+    let may_lead = raft.configuration().is_voter(raft.id()) && !is_repairing;
     let mut pause_max = 2 * record.failover.turns(replica, config);
     if campaign.has_rival {
         pause_max += 2 * config.heartbeat_interval;
