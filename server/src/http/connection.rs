@@ -20,10 +20,11 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use super::accept::Arrival;
 use super::cross_site::{Certified, OverTls};
 use super::handle::Connection;
 use super::http2;
@@ -120,17 +121,21 @@ pub(super) struct Service<H> {
 
 /// Serves a connection until it ends or is evicted.
 pub(super) async fn connection(
-    stream: Stream,
+    arrival: Arrival,
     handle: Connection,
     service: Service<impl Handler>,
-    _slot: OwnedSemaphorePermit,
 ) {
     // Until its protocol is known, the connection is charged for the most expensive one that the
     // listener allows.
     let tls_bytes = if service.tls.is_some() { TLS_BYTES } else { 0 };
     let bytes = CONNECTION_BYTES + HTTP2_BYTES + tls_bytes;
-    let serve = |charge| serve(stream, Session::new(service, handle.clone()), charge);
+    let serve = |charge| {
+        drop(arrival.turn);
+        let session = Session::new(service, handle.clone());
+        serve(arrival.stream, session, charge)
+    };
     handle.run(bytes, serve).await;
+    drop(arrival.slot);
 }
 
 async fn serve(mut stream: Stream, session: Session<impl Handler>, mut charge: Charge) {

@@ -1,7 +1,5 @@
-//! Binds listen URLs and accepts connections within the limits on their number and memory.
+//! Binds listen URLs, and serves them until shutdown.
 
-use std::collections::VecDeque;
-use std::future::ready;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,25 +8,21 @@ use std::{fmt, io};
 
 use http::HeaderValue;
 use quinn::Endpoint;
-use quorate_runtime::LogThrottle;
 use quorate_util::task::spawn;
-use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio::task::{JoinSet, yield_now};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
+use super::accept::{Arrival, accept};
 use super::connection::{Handler, Service, connection};
 use super::handle::Connection;
 use super::http3;
-use super::meter::COVERED_BYTES;
 use crate::admission::Budget;
 use crate::config::{Http2Options, Listen};
-use crate::net::socket::{Acceptor, Stream};
+use crate::net::socket::Acceptor;
 use crate::net::tcp;
 use crate::tls::DeferredTls;
-
-/// The pause after a failed accept, such as when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The bound sockets for a set of listen URLs.
 #[derive(Debug)]
@@ -238,7 +232,9 @@ impl Listeners {
             if let Some(endpoint) = endpoint {
                 spawn(http3::serve(endpoint, service.clone(), Arc::clone(&budget)));
             }
-            let accepting = accept(bound.listener, service, Arc::clone(&budget));
+            let charged = Arc::clone(&budget);
+            let start = move |arrival| start(arrival, &service, &charged);
+            let accepting = accept(bound.listener, Arc::clone(&budget), stop.clone(), start);
             tasks.push(spawn(accepting));
         }
         for task in tasks {
@@ -309,74 +305,9 @@ fn get_or_bind<'a>(
     Ok(listeners.last_mut().expect("just added"))
 }
 
-/// While memory is short, a connection that has already sent much goes into `backlog`, and others
-/// overtake it. Reading its input costs ten times as much as accepting it, so a probe or a login
-/// would otherwise wait for every such connection of a flood.
-async fn accept(listener: Acceptor, service: Service<impl Handler>, budget: Arc<Budget>) {
-    let throttle = LogThrottle::default();
-    let mut stop = service.stop.clone();
-    let mut backlog = VecDeque::new();
-    loop {
-        // The backlog's connections cannot be evicted, so none waits for a slot while they do.
-        let may_accept = backlog.is_empty() || budget.free_slots() > 0;
-        let accepted = tokio::select! {
-            biased;
-            _ = stop.wait_for(|&stop| stop) => break,
-            accepted = listener.accept(), if may_accept => Some(accepted),
-            () = ready(()), if !backlog.is_empty() => None,
-        };
-        match accepted {
-            Some(Ok(stream)) => {
-                // A connection that is already reset has no address to count or log it under.
-                if let Ok(client) = stream.remote()
-                    && let Some(slot) = budget.acquire_slot(client).await
-                {
-                    if !budget.is_plentiful() && stream.unread_bytes() > COVERED_BYTES as u64 {
-                        backlog.push_back((stream, slot));
-                        continue;
-                    }
-                    start(stream, slot, &service, &budget);
-                }
-            }
-            Some(Err(error)) => {
-                // The connection was reset before it was accepted, or no file descriptor is left.
-                if throttle.allow("refused") {
-                    error!(%error, "cannot accept connections");
-                }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
-            None => {}
-        }
-        if let Some((stream, slot)) = backlog.pop_front() {
-            start(stream, slot, &service, &budget);
-        }
-        // Let the new connection read its request before a later one can evict it.
-        if !budget.is_plentiful() || !backlog.is_empty() {
-            yield_now().await;
-        }
-    }
-    // At shutdown, accept the connections that wait in the kernel, because their clients may
-    // already have sent a whole request. Serve them only once the port is closed: gRPC clients
-    // reconnect after GOAWAY, and would otherwise keep adding to them.
-    while let Ok(Ok(stream)) = timeout(Duration::ZERO, listener.accept()).await
-        && let Some(slot) = budget.try_acquire_slot()
-    {
-        backlog.push_back((stream, slot));
-    }
-    drop(listener);
-    for (stream, slot) in backlog {
-        start(stream, slot, &service, &budget);
-    }
-}
-
-fn start(
-    stream: Stream,
-    slot: OwnedSemaphorePermit,
-    service: &Service<impl Handler>,
-    budget: &Arc<Budget>,
-) {
-    if let Ok(client) = stream.remote() {
+fn start(arrival: Arrival, service: &Service<impl Handler>, budget: &Arc<Budget>) {
+    if let Ok(client) = arrival.stream.remote() {
         let handle = Connection::new(budget, client);
-        tokio::spawn(connection(stream, handle, service.clone(), slot));
+        tokio::spawn(connection(arrival, handle, service.clone()));
     }
 }

@@ -1,5 +1,6 @@
 //! HTTP server plumbing, independent of any API.
 
+mod accept;
 pub mod access;
 pub mod body;
 pub mod body_reader;
