@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from copying import put
-from deployment import Clients, Move
+from deployment import Clients, Move, leads
 from interop.etcd.workload import ALL, Client
 from interop.kubernetes.apiserver import ApiServer, config_map, name_of, version_of
 from launcher import (
@@ -150,8 +150,10 @@ def a_frozen_member_does_not_keep_a_watch(server, etcd):
         move.etcdctl(move, "put", "a", "before")
         watch.expect("before")
         move.etcd.members[0].child.send_signal(signal.SIGSTOP)
-        move.etcd.members[1].wait_ready()
-        move.etcd.members[1].call("kv/put", key=b64("a"), value=b64("after"))
+        # If the frozen member led, a follower would forward the put to it until the next election.
+        others = move.etcd.members[1:]
+        leader = eventually("a leader that runs", lambda: next(filter(leads, others), None))
+        leader.call("kv/put", key=b64("a"), value=b64("after"))
         watch.expect("after")
 
 
