@@ -120,7 +120,13 @@ async fn a_disk_below_the_threshold_is_named() {
         "enlarge the volume",
     )
     .await;
-    assert!(ctl.ok(DOCTOR).await.contains("fsyncs on m0"));
+    // On a busy disk, a few slow fsyncs among few are not reported either way.
+    let deadline = Instant::now() + TIMEOUT;
+    while !ctl.ok(DOCTOR).await.contains("fsyncs on m0") {
+        assert!(Instant::now() < deadline, "the fsyncs are not reported");
+        ctl.ok("bench put --api=v3 --clients=1 --requests=100")
+            .await;
+    }
 }
 
 #[tokio::test]
