@@ -120,7 +120,7 @@ async fn a_disk_below_the_threshold_is_named() {
         "enlarge the volume",
     )
     .await;
-    // On a busy disk, a few slow fsyncs among few are not reported either way.
+    // doctor omits this line while fewer than five slow fsyncs decide the 99th percentile.
     let deadline = Instant::now() + TIMEOUT;
     while !ctl.ok(DOCTOR).await.contains("fsyncs on m0") {
         assert!(Instant::now() < deadline, "the fsyncs are not reported");
