@@ -4,7 +4,6 @@ use std::fmt::Debug;
 use std::fs;
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -12,8 +11,7 @@ use std::sync::Weak;
 use std::task::{Context, Poll, ready};
 
 use futures_util::FutureExt as _;
-use rustix::net::{RecvFlags, recv};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, Interest, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tracing::debug;
 
@@ -156,17 +154,6 @@ impl Stream {
             return false;
         };
         matches!(stream.peek(&mut [0]).now_or_never(), Some(Ok(0) | Err(_)))
-    }
-
-    /// Waits until there is input, or the connection has ended.
-    pub(crate) async fn readable(&self) {
-        // tokio assumes that a new connection is readable, so its own `readable` returns at once.
-        let peek = |socket| Ok(recv(socket, &mut [0], RecvFlags::PEEK)?);
-        // After an error, the next read fails too, or finds the end of the input.
-        let _ = match &self.socket {
-            Socket::Tcp(it) => it.async_io(Interest::READABLE, || peek(it.as_fd())).await,
-            Socket::Unix(it) => it.async_io(Interest::READABLE, || peek(it.as_fd())).await,
-        };
     }
 
     /// The input that waits in the kernel, or 0 if that is unknown.
