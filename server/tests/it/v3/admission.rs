@@ -175,9 +175,11 @@ async fn a_client_that_does_not_read_can_upload_but_cannot_queue_errors() {
         .await;
     connection.wait_for(DATA, 3).await;
 
+    // A client that does not read learns of no wider window. So all these bodies must fit the
+    // connection's first, which is at least 256 KiB.
     let mut streams = (5..).step_by(2);
     for (number, stream) in (0..1000).zip(&mut streams) {
-        let request = put_request(&format!("b{number}"), &value[..16_000]);
+        let request = put_request(&format!("b{number}"), &value[..200]);
         connection.call(stream, "KV/Put", &request).await;
     }
     eventually("the last put arrives", async || {
