@@ -3,8 +3,8 @@
 //! h2 reads all that has arrived before it writes or hands out a request, and any frame may make it
 //! queue an answer. So reading stops at [`UNANSWERED_MAX`] frames, until the socket takes output. A
 //! client that never reads then cannot fill any such queue. Frames that reach a request do not
-//! count, because its record is charged for them. A client can therefore always finish an upload,
-//! even if it reads its download only afterwards.
+//! count, because its record is charged for them. So only the flow-control window limits the
+//! upload of a client that reads its download afterwards.
 //!
 //! Writes are batched because a write to the socket costs more than building a small response. Left
 //! alone, h2 writes once per response: the first stream that responds wakes the connection ahead of
