@@ -7,6 +7,7 @@ that was running must repair itself. One that was stopped may refuse to start, i
 
 import base64
 import contextlib
+import errno
 import os
 import re
 import shutil
@@ -288,12 +289,22 @@ def lagging_follower(server):
     return "repaired"
 
 
+def remove_tree(directory):
+    """A running member's checkpoint may create or delete a file meanwhile."""
+    while directory.exists():
+        try:
+            shutil.rmtree(directory)
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.ENOENT):
+                raise
+
+
 def empty(directory):
     for path in directory.iterdir():
         if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
+            remove_tree(path)
         else:
-            path.unlink()
+            path.unlink(missing_ok=True)
 
 
 def replace(directory):
@@ -349,7 +360,7 @@ def cases(server):
                 name = f"{kind}: {fault.__name__}, {when}"
                 yield name, partial(corrupt_files, server, kind, fault, when)
     for which in ["data", "log"]:
-        for name, fault in [("emptied", empty), ("deleted", shutil.rmtree), ("replaced", replace)]:
+        for name, fault in [("emptied", empty), ("deleted", remove_tree), ("replaced", replace)]:
             for size in [1, 3]:
                 case = partial(lose_directory, server, size, which, fault)
                 yield f"{which} directory: {name}, cluster of {size}", case
