@@ -55,7 +55,6 @@ row console release servers @product @runbooks $t/console 'package*.json' -- gat
 row v3_clients release servers @product $i/{etcdctl,libraries,bursts,patroni,coredns} -- gate_v3_clients
 row client_trouble release servers @product $i/{trouble,kubernetes} server/testing -- gate_client_trouble
 row kubernetes_runbook release servers @product $i/kubernetes -- gate_kubernetes_runbook
-row follow release servers @product $i/{etcd,move,kubernetes} docs/migrating-from-etcd.md -- gate_follow
 row permissions release servers @product $i/etcd -- gate_permissions
 row networks release servers @product $t/faults/networks.py $i/openssl -- gate_networks
 row standby release servers @product $t/faults/{standby,two_sites}.py -- with_server 1200 $t/faults/standby.py
@@ -85,6 +84,7 @@ row released_scripts release alone @product @runbooks .ci/released-failures.txt 
 row upgrade_from_earlier release alone @product @it -- gate_upgrade_from_earlier
 row instructions release alone @product benches/instructions.{py,txt} -- gate_instructions
 row greedy release alone @product server/testing benches/{src,greedy} -- gate_greedy
+row follow release alone @product $i/{etcd,move,kubernetes} docs/migrating-from-etcd.md -- gate_follow
 row kubernetes_migration release alone @product $i/{kubernetes,etcd,move} -- gate_kubernetes_migration
 row machines_systemd release alone @product @pages $t/{dist,life} -- gate_machines_systemd
 row machines_systemd_257 release alone @product @pages $t/dist -- gate_machines_systemd_257
