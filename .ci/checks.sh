@@ -330,7 +330,8 @@ gate_greedy() {
     if greedy_with_delay sendto || ! grep -q '^FAILED: .* stalled' "$scratch/delayed.log"; then
         fail "the stall was not detected"
     fi
-    "${greedy[@]}" -- --program "$optimized/quorate" ${QUORATE_CASES:+--only "$QUORATE_CASES"}
+    benches/greedy/with_touched_memory.py \
+        "${greedy[@]}" -- --program "$optimized/quorate" ${QUORATE_CASES:+--only "$QUORATE_CASES"}
 }
 
 run_cases() {
