@@ -308,7 +308,12 @@ def empty(directory):
 
 
 def replace(directory):
-    shutil.copytree(directory, f"{directory}.copy", symlinks=True)
+    try:
+        shutil.copytree(directory, f"{directory}.copy", symlinks=True)
+    except shutil.Error as error:
+        # A checkpoint may delete a file between the listing and its copy. The rest is copied.
+        if any(os.path.lexists(source) for source, _, _ in error.args[0]):
+            raise
     directory.rename(f"{directory}.old")
     Path(f"{directory}.copy").rename(directory)
 
