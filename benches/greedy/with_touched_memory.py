@@ -7,8 +7,9 @@ A virtual machine may return its free memory to the host. The next use of such a
 times as long as an ordinary page fault, and the guest counts that as the process's CPU time. A case
 that allocates much memory would then measure the host instead of the server.
 
-Linux returns only large free blocks, and allocates from the smallest blocks first. So this script
-writes to many pages, and frees all but a few. Those keep the free blocks between them small.
+Linux returns only large free blocks to the host, and allocates from the smallest blocks first. This
+script writes to many pages, and frees all but evenly spaced ones. The remaining pages prevent the
+freed ones from merging into large blocks, so the guest keeps them and the command gets them first.
 """
 
 import mmap
@@ -18,7 +19,7 @@ import sys
 
 # Enough for three members with full client budgets, their files' cache, and the clients.
 TOUCHED_BYTES_MAX = 3 << 30
-# One page of each block stays allocated. Linux returns blocks of 512 pages or more.
+# One page of each block stays allocated. On x86-64, the host gets blocks of 512 pages or more.
 BLOCK_BYTES = 64 * mmap.PAGESIZE
 
 
