@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Writes data directory fixtures with a released quorate binary.
 
-usage: generate.py PROGRAM RELEASE [--purge | --lost-slice | --emergency]
+usage: generate.py PROGRAM RELEASE [--purge | --lost-slice | --emergency | --move]
 
 Creates RELEASE-stopped.tar.gz (after SIGTERM) and RELEASE-killed.tar.gz (after SIGKILL) next to
 this script. Each holds `data/`, and `responses.json` with requests and that release's responses.
@@ -11,7 +11,8 @@ open history slice is corrupt, so the member closes that slice early. For an ear
 QUORATE_CLUSTER_FORMAT, and add the format to RELEASE.
 
 With --emergency, it creates only RELEASE-emergency.tar.gz: a directory of `quoratectl init`, whose
-member b was demoted and has then replaced the cluster. Its keys protect nothing.
+client app was revoked, and whose member b was demoted and has then replaced the cluster. Its keys
+protect nothing. With --move, it creates only RELEASE-move.tar.gz: the copy of an unfinished move.
 """
 
 import contextlib
@@ -174,6 +175,9 @@ def generate_emergency(program: Path, archive: Path) -> None:
 
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
         run(f"{program}ctl", "init", "cluster", "a=127.0.5.1:5379", "b=127.0.5.2:5379")
+        run(f"{program}ctl", "cert", "add", "cluster", "app")
+        run("cp", "cluster/app/client.crt", "revoked.crt")
+        run(f"{program}ctl", "cert", "revoke", "cluster", "app")
         with start("a") as a, start("b") as b:
             eventually("a write", lambda: ctl("put /kept yes", succeeds=None))
             cluster_id = json.loads(ctl("get /kept -w json"))["header"]["cluster_id"]
@@ -186,15 +190,36 @@ def generate_emergency(program: Path, archive: Path) -> None:
             b.stop(signal.SIGTERM)
         with tarfile.open(archive, "w:gz") as tar:
             tar.add("cluster")
+            tar.add("revoked.crt")
+
+
+def generate_move(program: str, archive: Path) -> None:
+    snapshot = Path(__file__).resolve().parents[1] / "etcd-v3/3.5/snapshot"
+    with tempfile.TemporaryDirectory() as scratch:
+        data = Path(scratch, "data")
+        run(f"{program}ctl", "snapshot", "restore", snapshot, "--for-move", f"--data-dir={data}")
+        with member(program, data, signal.SIGKILL) as db:
+            token = db.call("auth/authenticate", name="root", password="secret")["token"]
+            everything = {"key": b64("\0"), "range_end": b64("\0")}
+            found = db.send("POST", "/v3/kv/range", everything, headers={"Authorization": token})
+        keys = Path(scratch, "keys.json")
+        keys.write_text(json.dumps(found.ok().json()["kvs"]))
+        with tarfile.open(archive, "w:gz") as tar:
+            for path in [data, keys]:
+                tar.add(path, path.name)
 
 
 def main() -> None:
-    if len(sys.argv) < 3 or sys.argv[3:] not in ([], ["--purge"], ["--lost-slice"], ["--emergency"]):
+    modes = ([], ["--purge"], ["--lost-slice"], ["--emergency"], ["--move"])
+    if len(sys.argv) < 3 or sys.argv[3:] not in modes:
         sys.exit(__doc__)
     program, release, *flags = sys.argv[1:]
     if "--emergency" in flags:
         archive = Path(__file__).resolve().with_name(f"{release}-emergency.tar.gz")
         generate_emergency(Path(program).resolve(), archive)
+        return
+    if "--move" in flags:
+        generate_move(program, Path(__file__).with_name(f"{release}-move.tar.gz"))
         return
     for name, stop in [("stopped", signal.SIGTERM), ("killed", signal.SIGKILL)]:
         archive = Path(__file__).with_name(f"{release}-{name}.tar.gz")

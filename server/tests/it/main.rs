@@ -31,6 +31,7 @@ mod outages;
 mod peer_tls;
 mod probes;
 mod proxy;
+mod released_clusters;
 mod released_data;
 mod repeated_kills;
 mod scenarios;

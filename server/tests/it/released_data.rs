@@ -8,7 +8,9 @@ use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
 use quorate_harness::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
+use x509_parser::pem::parse_x509_pem;
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 use crate::support::client::Client;
 use crate::support::ctl::Ctl;
@@ -16,7 +18,7 @@ use crate::support::files::unpack;
 use crate::support::harness::Scratch;
 use crate::support::process::{Process, check_refused};
 use crate::support::wait::eventually;
-use crate::support::{errors, v3};
+use crate::support::{assert_contains, errors, v3};
 
 /// `root:secret`.
 const ROOT: [(&str, &str); 1] = [("Authorization", "Basic cm9vdDpzZWNyZXQ=")];
@@ -31,15 +33,59 @@ async fn opens_the_killed_directories_of_every_release() {
     check_every_release("killed").await;
 }
 
-/// The archive has the directory of `init`. In it, b was demoted and has then replaced the cluster.
 #[tokio::test]
-async fn opens_what_an_emergency_has_left_in_0_5_0() {
+async fn opens_what_an_emergency_has_left() {
+    for release in ["eb0e7c5b", "42133de8"] {
+        check_emergency(release).await;
+    }
+}
+
+#[tokio::test]
+async fn keeps_the_revocations_of_0_6_0() {
     let (scratch, ctl) = (Scratch::new(), Ctl(String::new()));
-    unpack("eb0e7c5b-emergency.tar.gz", &scratch.join(""));
+    unpack("42133de8-emergency.tar.gz", &scratch.join(""));
+    let root = scratch.join("cluster");
+    // The lists are then written again, with the next revocation.
+    ctl.ok(&format!("cert revoke {} root", root.display()))
+        .await;
+    let der = |path| {
+        let pem = fs::read(scratch.join(path)).expect(path);
+        parse_x509_pem(&pem).expect("PEM").1.contents
+    };
+    let (certificate, list) = (der("revoked.crt"), der("cluster/a/client-ca.revoked.crl"));
+    let (_, certificate) = parse_x509_certificate(&certificate).expect("a certificate");
+    let (_, list) = parse_x509_crl(&list).expect("a revocation list");
+    let mut revoked = list.iter_revoked_certificates();
+    assert!(revoked.any(|it| *it.serial() == certificate.serial));
+}
+
+/// The archive has the snapshot in `testdata/etcd-v3/3.5`, after `snapshot restore --for-move`.
+#[tokio::test]
+async fn opens_an_unfinished_move_of_0_6_0() {
+    let scratch = Scratch::new();
+    unpack("42133de8-move.tar.gz", &scratch.join(""));
+    let keys = fs::read(scratch.join("keys.json")).expect("recorded keys");
+    let keys: Value = serde_json::from_slice(&keys).expect("JSON");
+    let server = Process::start(&scratch.join("data"), &[]);
+    let call =
+        async |path, headers, request| v3::post(server.address, path, headers, request).await;
+    let root = json!({"name": "root", "password": "secret"});
+    let (_, login) = call("auth/authenticate", &[], root).await;
+    let token = [("Authorization", login["token"].as_str().expect("a token"))];
+    let all = json!({"key": v3::b64("\0"), "range_end": v3::b64("\0")});
+    assert_eq!(call("kv/range", &token, all).await.1["kvs"], keys);
+    let (_, refusal) = call("kv/put", &token, json!({"key": v3::b64("a")})).await;
+    assert_contains(&refusal.to_string(), "move");
+}
+
+/// The archive has the directory of `init`. In it, b was demoted and has then replaced the cluster.
+async fn check_emergency(release: &str) {
+    let (scratch, ctl) = (Scratch::new(), Ctl(String::new()));
+    unpack(&format!("{release}-emergency.tar.gz"), &scratch.join(""));
     let [root, replaced, forced] =
         ["", "a/a.quorate", "b/b.quorate"].map(|it| scratch.join("cluster").join(it));
     let renewed = ctl.ok(&format!("cert renew {}", root.display())).await;
-    assert!(renewed.contains("a, b, root"), "{renewed}");
+    assert!(renewed.contains("b, root"), "{renewed}");
 
     check_refused(&replaced, &[], &["started by \"b\", has replaced"]);
     fs::remove_file(replaced.join("replaced")).expect("a file");
@@ -71,6 +117,7 @@ async fn check_every_release(ending: &str) {
         "9cb0e16a",
         "9cb0e16a-lost-slice",
         "eb0e7c5b",
+        "42133de8",
     ];
     for release in releases {
         let archive = format!("{release}-{ending}.tar.gz");

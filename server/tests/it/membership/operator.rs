@@ -111,7 +111,7 @@ impl Cluster {
         self.wait_for_log(member, "removed from the cluster").await;
     }
 
-    pub(super) async fn active_format(&self, via: usize) -> u8 {
+    pub(crate) async fn active_format(&self, via: usize) -> u8 {
         let response = self.get(via, "/v2/members").await;
         let format = response.header("X-Quorate-Cluster-Format");
         format.and_then(|text| text.parse().ok()).expect("a format")

@@ -77,6 +77,12 @@ impl Cluster {
         self.processes[index].peers = free_port();
     }
 
+    /// Gives a member the name and the peer address that an existing data directory has recorded.
+    pub(crate) fn set_identity(&mut self, index: usize, name: &str, peers: SocketAddr) {
+        let member = &mut self.processes[index];
+        (member.name, member.peers) = (name.to_owned(), peers);
+    }
+
     pub(crate) fn peer_url(&self, index: usize) -> String {
         self.processes[index].peer_url()
     }
