@@ -86,6 +86,12 @@ excludes() {
     ! grep -E "^($2) v" "$scratch/tree" || fail "$1 must not depend on these crates"
 }
 
+# An optimized build would take several times as long as all the checks.
+from_crates_io() {
+    cargo install --quiet --locked --debug --root "$@" --config profile.dev.debug=false \
+        --config 'profile.dev.package."*".opt-level=0'
+}
+
 # Sets $deny to the command.
 need_cargo_deny() {
     local version=0.19.0
@@ -438,7 +444,7 @@ gate_life() {
     need openssl openssl
     need etcdctl etcd-client
     need_prometheus
-    need_release "${release:?}"
+    need_release
     need_server
     local seed
     for seed in ${QUORATE_CASES:-0 1 2 3}; do

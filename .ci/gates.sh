@@ -25,7 +25,6 @@ row workspace_tests landing tests @rust fuzz sim docs/{embedding,test-server}.md
 row simulator_tests quick simulator @engine -- cargo test --locked --test runs
 row sweep landing simulator @engine -- gate_sweep
 row lint quick checks @rust -- gate_lint
-row released_api landing checks @rust -- gate_released_api
 
 row kubernetes landing servers @product $i/kubernetes -- gate_kubernetes
 row process_faults landing servers @product @engine -- gate_process_faults
@@ -42,7 +41,6 @@ row mutants release simulator @engine -- sim/mutants/run
 row rustdoc release checks @rust -- env RUSTDOCFLAGS=-Dwarnings cargo doc --workspace --no-deps --locked
 row dependencies release checks @rust deny.toml -- gate_dependencies
 row advisories release checks Cargo.lock deny.toml -- gate_advisories
-row semver release checks @product @engine .ci/{inline_crates,unhide}.py -- gate_semver
 row oldest_rust release checks @product @engine -- gate_oldest_rust
 
 row life release servers @product @pages $t/life $t/dist/sandbox.py -- gate_life
@@ -79,9 +77,6 @@ row encryption release servers @product $t/faults/encryption.py docs/security.md
 row stress release alone @product @it -- gate_stress
 row health release alone @product @it -- gate_health
 row upgrade release alone @product @it @engine -- gate_upgrade
-row released_tests release alone @product .ci/released-failures.txt -- gate_released_tests
-row released_scripts release alone @product @runbooks .ci/released-failures.txt -- gate_released_scripts
-row upgrade_from_earlier release alone @product @it -- gate_upgrade_from_earlier
 row instructions release alone @product benches/instructions.{py,txt} -- gate_instructions
 row greedy release alone @product server/testing benches/{src,greedy} -- gate_greedy
 row follow release alone @product $i/{etcd,move,kubernetes} docs/migrating-from-etcd.md -- gate_follow

@@ -30,14 +30,13 @@ END
     chmod +x "$1/qemu-system-x86_64"
 }
 
-# released_artifacts DIRECTORY COMMIT: packs the programs that the upgrade from that release is
-# tested with, or else those in QUORATE_OLD_BINARIES.
+# released_artifacts DIRECTORY: packs the programs of the last release.
 released_artifacts() {
-    local source=${scratch:?}/released old_programs=${QUORATE_OLD_BINARIES:-}
-    [ -n "$old_programs" ] || need_release "$2"
+    local source=${scratch:?}/released
+    need_release
     git clone --quiet --shared --no-checkout . "$source"
-    git -C "$source" checkout --quiet "$2"
-    "$source/server/dist/build" --binaries "$old_programs" --output "$1"
+    git -C "$source" checkout --quiet "${release:?}"
+    "$source/server/dist/build" --binaries "${old_programs:?}" --output "$1"
 }
 
 # in_guest TEST SUITE PACKAGES ARGUMENT...: QUORATE_ARTIFACTS names an output of server/dist/build,
@@ -60,7 +59,6 @@ in_guest() {
 
 container_packages=podman,crun,netavark,nftables,containerd,containernetworking-plugins,catatonit
 
-# The upgrade starts at 0.3.0, the last release whose units had a dynamic user.
 gate_machines_systemd() {
     need_dist_tools
     if [[ the_production_page =~ ${QUORATE_CASES:-} ]]; then
@@ -68,16 +66,16 @@ gate_machines_systemd() {
         in_guest production bookworm libgcc-s1
         [ -z "${QUORATE_CASES:-}" ] || return 0
     fi
-    cached dist-5c324b6d released_artifacts 5c324b6d
-    in_guest systemd bookworm libgcc-s1 "$tools/dist-5c324b6d"
+    cached "dist-$release" released_artifacts
+    in_guest systemd bookworm libgcc-s1 "$tools/dist-$release"
 }
 
-# Debian 13's systemd gives the files of a dynamic user another owner, and its etcd is 3.5.
+# Debian 13 has a newer systemd, and its etcd is 3.5.
 gate_machines_systemd_257() {
     need_dist_tools
-    cached dist-5c324b6d released_artifacts 5c324b6d
+    cached "dist-$release" released_artifacts
     QUORATE_CASES=${QUORATE_CASES:-upgrade_the_package|swap} \
-        in_guest systemd trixie "$container_packages" "$tools/dist-5c324b6d"
+        in_guest systemd trixie "$container_packages" "$tools/dist-$release"
 }
 
 gate_machines_containers() {

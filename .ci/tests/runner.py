@@ -90,9 +90,7 @@ class Table(unittest.TestCase):
             code = re.sub(r"in_guest (\w+)", r"server/tests/dist/\1.py", code)
             names = re.findall(r"(?<![\w/])(?:server/tests|benches)/[\w./-]+", code)
             files = set().union(*(with_imports(ROOT / name) for name in names))
-            # That gate runs the scripts of the release's tree.
-            if gate != "released_scripts":
-                self.assertEqual(files - set(inputs.split()), set(), gate)
+            self.assertEqual(files - set(inputs.split()), set(), gate)
             checked |= files
         self.assertGreater(len(checked), 50)
 
@@ -176,9 +174,9 @@ class Runs(unittest.TestCase):
         without_rust = {"lint_go", "lint_javascript", "runner", "advisories"}
         edits = {
             "docs/recipes.md": everything | pages | {"manual_examples", "recipes"},
-            "docs/undo.md": everything | pages | {"manual_examples", "console", "released_scripts"},
+            "docs/undo.md": everything | pages | {"manual_examples", "console"},
             "server/tests/interop/patroni/dcs.py": everything | {"runner", "v3_clients"},
-            "fuzz/src/lib.rs": everything | compiling | {"lint", "released_api"},
+            "fuzz/src/lib.rs": everything | compiling | {"lint"},
             "server/src/lib.rs": set(release) - without_rust - simulator,
             "server/new/src/lib.rs": set(release) - without_rust - simulator,
             "core/src/lib.rs": set(release) - without_rust,

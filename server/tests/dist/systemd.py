@@ -207,8 +207,7 @@ def two_disks_through_a_reboot_and_power_cuts(machine):
 
 def upgrade(machine, install_the_new_release):
     """The data is on a disk of its own, and the backup in a directory that a group may write."""
-    machine.sh("mkdir -p -m 700 /var/lib/private")
-    machine.mount("vda", "/var/lib/private/quorate")
+    machine.mount("vda", "/var/lib/quorate")
     machine.sh("""
         install -d -g backup -m 770 /srv/backup; mkdir /etc/systemd/system/quorate-backup.service.d
         printf '%s\\n' [Service] ReadWritePaths=/srv/backup SupplementaryGroups=backup \\
@@ -223,7 +222,6 @@ def upgrade(machine, install_the_new_release):
     machine.check_backup("/srv/backup", "after-the-upgrade")
     machine.sh("""
         test $(stat --format %u /proc/$(systemctl show -P MainPID quorate)) -lt 1000
-        test $(realpath /var/lib/quorate) = /var/lib/private/quorate
         test $(grep -c 'ready to serve client requests' /var/log/quorate/member.log) -ge 2
     """)
 

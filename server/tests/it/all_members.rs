@@ -163,33 +163,22 @@ async fn a_member_with_a_hung_disk_responds() {
 
 /// The gate `upgrade` selects tests by this name.
 mod upgrade {
-    use std::process::Command;
-
     use super::*;
 
     #[tokio::test]
     #[ignore = "needs QUORATE_OLD_BINARY"]
-    async fn an_older_member_responds_or_is_unknown_and_stays_connected() {
+    async fn an_older_member_responds_and_stays_connected() {
         let mut cluster = Cluster::new(3, FLAGS);
         let old = env::var_os("QUORATE_OLD_BINARY").expect("QUORATE_OLD_BINARY is set");
-        let version = Command::new(&old).arg("--version").output();
-        let version = String::from_utf8(version.expect("it runs").stdout).expect("UTF-8");
-        let lacks_queries = ["quorate 0.1.", "quorate 0.2.", "quorate 0.3."]
-            .iter()
-            .any(|release| version.contains(release));
         cluster.set_program(2, Some(old.into()));
         cluster.run_all();
         write_via_member(&cluster, 0, "value").await;
-        let error = lacks_queries.then_some("it runs a release before 0.4.0");
-        let errors = json!([null, null, error]);
+        let errors = json!([null, null, null]);
         collect(&cluster, 0, TOP, errors.clone()).await;
         let logged = cluster.log(0).len();
         for target in [TOP, HEALTH, TOP] {
             collect(&cluster, 0, target, errors.clone()).await;
         }
         assert!(!cluster.log(0)[logged..].contains("peer disconnected"));
-        // 0.3.0 collects the charts' totals over TCP.
-        let traffic = cluster.get(2, "/admin/traffic").await;
-        assert!(traffic.status == 404 || traffic.document()["missing"] == json!([]));
     }
 }

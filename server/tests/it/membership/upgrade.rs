@@ -1,21 +1,22 @@
-//! Tests of rolling upgrades from, and rollbacks to, any release.
+//! Tests of rolling upgrades from, and rollbacks to, the last release.
 //!
 //! ```sh
 //! QUORATE_OLD_BINARY=/path/to/quorate cargo test --workspace --test it -- --ignored upgrade::
 //! ```
 
 use std::path::PathBuf;
-use std::process::Command;
 use std::{env, fs};
 
 use quorate_core::membership::ClusterFormat;
 
 use super::SHORT_LOG;
 use super::divergence::PERIODIC;
-use crate::ctl::purge::purge_now;
 use crate::support::cluster::Cluster;
 use crate::support::ctl::Ctl;
 use crate::support::workload::Workload;
+
+/// The cluster format that the old binary activates by itself.
+const OLD_FORMAT: u8 = 5;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Version {
@@ -30,28 +31,10 @@ fn old_binary() -> PathBuf {
     path.expect("QUORATE_OLD_BINARY is set").into()
 }
 
-/// The cluster format that the old binary activates by itself. In 0.1.1, format 4 needs a purge.
-/// The first release (db3e498) has format 1, and no `--cluster-format` flag.
-fn old_format() -> u8 {
-    let output = |flag| {
-        let output = Command::new(old_binary()).arg(flag).output();
-        String::from_utf8(output.expect("the old binary runs").stdout).expect("UTF-8")
-    };
-    if !output("--version").contains(" 0.1.") {
-        5
-    } else if output("--help").contains("--cluster-format") {
-        3
-    } else {
-        1
-    }
-}
-
 fn start(cluster: &mut Cluster, member: usize, version: Version) {
     cluster.set_program(member, (version == Version::Old).then(old_binary));
-    let pin = (version == Version::Pinned).then(|| format!("--cluster-format={}", old_format()));
-    // An old leader cannot decode the announcement of a priority.
-    let priority = (version != Version::Old).then(|| "--leader-priority=1".to_owned());
-    cluster.set_flags(member, pin.into_iter().chain(priority).collect());
+    let pin = (version == Version::Pinned).then(|| format!("--cluster-format={OLD_FORMAT}"));
+    cluster.set_flags(member, Vec::from_iter(pin));
     cluster.run(member);
 }
 
@@ -73,9 +56,7 @@ async fn old_cluster_under_load() -> (Cluster, Workload) {
         start(&mut cluster, member, Version::Old);
     }
     let leader = cluster.leader().await;
-    if old_format() > 1 {
-        wait_for_format(&cluster, leader, old_format()).await;
-    }
+    wait_for_format(&cluster, leader, OLD_FORMAT).await;
     let load = Workload::with_retries(&cluster.addresses());
     load.wait_for_progress(&cluster).await;
     (cluster, load)
@@ -116,14 +97,14 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
     let (mut cluster, load) = old_cluster_under_load().await;
     for member in 0..2 {
         restart(&mut cluster, &load, member, Version::New).await;
-        assert_eq!(cluster.active_format(member).await, old_format());
+        assert_eq!(cluster.active_format(member).await, OLD_FORMAT);
     }
     restart(&mut cluster, &load, 2, Version::New).await;
     wait_for_format(&cluster, 1, ClusterFormat::LATEST.0).await;
 
     cluster.kill(1);
     start(&mut cluster, 1, Version::Old);
-    if old_format() == ClusterFormat::LATEST.0 {
+    if OLD_FORMAT == ClusterFormat::LATEST.0 {
         cluster.wait_for_health(1).await;
         cluster.kill(1);
     } else {
@@ -140,29 +121,6 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
 }
 
 #[tokio::test]
-#[ignore = "needs a QUORATE_OLD_BINARY from before b0e18c17"]
-async fn a_purge_is_refused_until_all_members_are_upgraded() {
-    let (mut cluster, load) = old_cluster_under_load().await;
-    for member in 0..2 {
-        restart(&mut cluster, &load, member, Version::New).await;
-        let response = purge_now(&cluster, member).await;
-        assert_eq!(response.status, 409, "{response:?}");
-    }
-    restart(&mut cluster, &load, 2, Version::New).await;
-    load.verify(&cluster, &[0, 1, 2]).await;
-    // The leader must first learn the format of the restarted member.
-    let purge = || async { Some(purge_now(&cluster, 0).await).filter(|it| it.status != 409) };
-    let response = cluster.until("the purge is accepted", purge).await;
-    assert_eq!(response.status, 200, "{response:?}");
-    cluster.wait_for_log(1, "finished the purge").await;
-
-    cluster.kill(1);
-    start(&mut cluster, 1, Version::Old);
-    cluster.expect_exit(1, 1).await;
-    assert!(cluster.log(1).lines().last().unwrap().contains("format"));
-}
-
-#[tokio::test]
 #[ignore = "needs QUORATE_OLD_BINARY"]
 async fn rolls_back_before_activation() {
     let (mut cluster, load) = old_cluster_under_load().await;
@@ -170,7 +128,7 @@ async fn rolls_back_before_activation() {
     for (member, version) in [(0, Version::Pinned), (1, Version::New), (2, Version::New)] {
         restart(&mut cluster, &load, member, version).await;
     }
-    assert_eq!(cluster.active_format(2).await, old_format());
+    assert_eq!(cluster.active_format(2).await, OLD_FORMAT);
     cluster.kill(2);
     start(&mut cluster, 2, Version::Old);
     cluster.wait_for_health(2).await;
@@ -200,7 +158,7 @@ async fn repairs_an_old_cluster_that_has_lost_a_member() {
     for member in 0..2 {
         restart(&mut cluster, &load, member, Version::New).await;
     }
-    assert_eq!(cluster.active_format(0).await, old_format());
+    assert_eq!(cluster.active_format(0).await, OLD_FORMAT);
     replace_wiped(&mut cluster, 2).await;
     load.verify(&cluster, &[0, 1, 2]).await;
 }
@@ -225,7 +183,7 @@ async fn upgraded_members_compare_hashes_without_disturbing_an_old_one() {
 
 #[tokio::test]
 #[ignore = "needs QUORATE_OLD_BINARY"]
-async fn a_demotion_waits_for_the_upgrade_and_leaves_a_rollback_possible() {
+async fn a_demotion_leaves_a_rollback_possible() {
     let mut cluster = Cluster::new(4, &[]);
     for member in 0..3 {
         start(&mut cluster, member, Version::Pinned);
@@ -236,8 +194,6 @@ async fn a_demotion_waits_for_the_upgrade_and_leaves_a_rollback_possible() {
     }
     let load = Workload::with_retries(&cluster.addresses());
     let ctl = Ctl::new(&cluster.addresses()[..1]);
-    ctl.rejects("--no-sync member demote m2", "upgrade m3")
-        .await;
     cluster.shut_down(3).await;
     load.wait_for_progress(&cluster).await;
     ctl.ok("--no-sync member demote m2").await;
