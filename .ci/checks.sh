@@ -459,6 +459,7 @@ gate_networks() {
     need tc iproute2
     need nft nftables
     need socat socat
+    need_clientv3
     need curl curl
     need openssl openssl
     need_server

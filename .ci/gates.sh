@@ -54,7 +54,7 @@ row v3_clients release servers @product $i/{etcdctl,libraries,bursts,patroni,cor
 row client_trouble release servers @product $i/{trouble,kubernetes} server/testing -- gate_client_trouble
 row kubernetes_runbook release servers @product $i/kubernetes -- gate_kubernetes_runbook
 row permissions release servers @product $i/etcd -- gate_permissions
-row networks release servers @product $t/faults/networks.py $i/openssl -- gate_networks
+row networks release servers @product $t/faults/{networks.py,transactions} $i/openssl -- gate_networks
 row standby release servers @product $t/faults/{standby,two_sites}.py -- with_server 1200 $t/faults/standby.py
 row small_disks release servers @product @it $t/faults/small_disk.py -- gate_small_disks
 row corruption release servers @product $t/faults/corruption.py -- gate_corruption

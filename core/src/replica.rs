@@ -67,6 +67,7 @@ pub use queues::{Holdings, Queues};
 use read_index::Rounds;
 use reads::Read;
 pub use reply::{Reply, ReplyBody};
+pub use requests::RequestOptions;
 use requests::{Proposal, Requests};
 use v3::V3State;
 
@@ -75,7 +76,7 @@ use crate::ids::{Index, LogId, NodeId, RequestId, WatchId, WriteSeq};
 use crate::membership::{
     BootstrapRecord, ClusterFormat, ClusterOptions, ClusterSecret, Membership,
 };
-use crate::protocol::{Failover, HardState, PeerMessage, RequestError};
+use crate::protocol::{HardState, PeerMessage, RequestError};
 use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
 use crate::rng::Rng;
 use crate::store::{Header, HistoryRequest, SliceId, Store, StoreError, WatchOutput, Watches};
@@ -286,12 +287,11 @@ impl Replica {
 
     /// Processes one input. It never fails: a request that cannot be served gets an error reply.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
-        self.handle_input_for(now, input, Failover::default());
+        self.handle_input_for(now, input, RequestOptions::default());
     }
 
-    /// Like [`Self::handle_input`]. If the input is a write, a read or a new watch, `failover` says
-    /// how soon an [`Impairment`] ends it.
-    pub fn handle_input_for(&mut self, now: Instant, input: Input, failover: Failover) {
+    /// Like [`Self::handle_input`]. `options` count if the input is a write, a read or a new watch.
+    pub fn handle_input_for(&mut self, now: Instant, input: Input, options: RequestOptions) {
         self.notifying_at = None;
         self.begin_step_if_clock_moved(now);
         self.expiry.limit_clock(now, &mut self.raft, &self.store);
@@ -299,10 +299,10 @@ impl Replica {
         | Input::Read { request, .. }
         | Input::Call { request, .. } = input
         {
-            self.requests.open(request, failover);
+            self.requests.open(request, options);
         } else if let Input::Watch { .. } | Input::WatchV3 { .. } = input {
-            let is_refused = self.stopping || self.sends_away(failover);
-            self.watches.expect_client(failover, is_refused);
+            let is_refused = self.stopping || self.sends_away(options.failover);
+            self.watches.expect_client(options.failover, is_refused);
         }
         self.dispatch(now, input);
         // The entries that activate a cluster format or reserve the first v2 indexes must precede

@@ -24,7 +24,7 @@ impl Replica {
         if !must_forward && let Some(error) = self.refusal(request) {
             return self.reply(request, Err(error));
         }
-        if self.writes() >= self.config.proposals_max {
+        if self.writes() >= self.config.proposals_max || self.is_overdue(now, request) {
             return self.reply(request, Err(RequestError::Busy));
         }
         if let Err(error) = self.resolve_guard_locally(&mut command) {
@@ -70,6 +70,13 @@ impl Replica {
         }
     }
 
+    /// Whether the client of a write has given up. Starting the write now would be a surprise at
+    /// best. And Go's client may have sent the call again with no time left, which would then take
+    /// effect twice. A batch of keepalives has the ID of one client, but serves many.
+    fn is_overdue(&self, now: Instant, request: RequestId) -> bool {
+        self.requests.is_overdue(now, request) && !self.v3.keepalives.is_batch(request)
+    }
+
     fn forward(&mut self, request: RequestId, command: Arc<Command>) {
         let bytes = self.forwards.bytes();
         if bytes > 0 && bytes + command.weight() > self.config.uncommitted_bytes_max {
@@ -107,7 +114,18 @@ impl Replica {
             return false;
         }
         let (bytes_max, count_max) = (self.config.batch_bytes_max, self.config.batch_entries_max);
-        let requests = self.forwards.next(now, bytes_max, count_max);
+        let mut requests = self.forwards.next(now, bytes_max, count_max);
+        requests.retain(|forwarded| {
+            let request = RequestId(forwarded.ticket);
+            let is_overdue = self.is_overdue(now, request);
+            if is_overdue {
+                self.on_cancel(request);
+            }
+            !is_overdue
+        });
+        if requests.is_empty() {
+            return true;
+        }
         if leader.1 != self.raft.id() {
             for forwarded in &requests {
                 self.forwards.mark_sent(RequestId(forwarded.ticket));

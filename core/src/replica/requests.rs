@@ -10,6 +10,17 @@ use crate::ids::{Index, LogId, RequestId, V2Index};
 use crate::protocol::Failover;
 use crate::queue_map::QueueMap;
 use crate::store::Command;
+use crate::time::Instant;
+
+/// What a driver knows about the client behind a request or a watch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestOptions {
+    /// How soon an [`Impairment`](super::Impairment) ends the request or watch.
+    pub failover: Failover,
+    /// When the client gives up. From then on, this member neither appends nor forwards the write.
+    /// A copy that it has already sent can still commit.
+    pub deadline: Option<Instant>,
+}
 
 #[derive(Clone, Debug)]
 pub(super) struct Proposal {
@@ -37,7 +48,7 @@ pub(super) struct Requests {
 
 #[derive(Clone, Debug, Default)]
 struct Record {
-    failover: Failover,
+    options: RequestOptions,
     reserved_bytes: u64,
     /// Where the request was last queued. It may have left that queue since.
     place: Option<Place>,
@@ -51,8 +62,8 @@ enum Place {
 }
 
 impl Requests {
-    pub(super) fn open(&mut self, request: RequestId, failover: Failover) {
-        self.record(request).failover = failover;
+    pub(super) fn open(&mut self, request: RequestId, options: RequestOptions) {
+        self.record(request).options = options;
     }
 
     /// Drops the record of a request that gets its reply, and releases its quota.
@@ -63,7 +74,12 @@ impl Requests {
 
     pub(super) fn failover(&self, request: RequestId) -> Failover {
         let record = self.records.get(request);
-        record.map(|it| it.failover).unwrap_or_default()
+        record.map(|it| it.options.failover).unwrap_or_default()
+    }
+
+    pub(super) fn is_overdue(&self, now: Instant, request: RequestId) -> bool {
+        let record = self.records.get(request);
+        record.is_some_and(|it| it.options.deadline.is_some_and(|deadline| deadline <= now))
     }
 
     pub(super) fn proposed(&mut self, at: LogId, request: RequestId, command: Arc<Command>) {

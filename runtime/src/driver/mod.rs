@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 
 use quorate_core::membership::Membership;
 use quorate_core::protocol::PeerMessage;
-use quorate_core::replica::{Input, Output};
+use quorate_core::replica::{Input, Output, RequestOptions};
 use quorate_core::store::Auth;
 use quorate_core::{Duration, Index, Instant, LogId, NodeId, PeerFault, Replica, RequestError};
 use quorate_storage::backup_log::Cursor;
@@ -240,7 +240,10 @@ impl Driver {
     }
 
     fn handle_mail(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
-        let failover = mail.failover();
+        let options = RequestOptions {
+            failover: mail.failover(),
+            deadline: mail.deadline().map(|it| self.clock.instant(it)),
+        };
         let input = match mail {
             Mail::Propose { command, reply, .. } => Input::Propose {
                 request: self.pending.add(now, reply, false),
@@ -266,7 +269,7 @@ impl Driver {
                 }
             }
             Mail::V3(mail) => {
-                self.handle_v3_mail(now, mail, failover);
+                self.handle_v3_mail(now, mail, options);
                 return Ok(());
             }
             Mail::Unwatch { watch } => {
@@ -337,7 +340,7 @@ impl Driver {
                 Input::Shutdown
             }
         };
-        self.replica.handle_input_for(now, input, failover);
+        self.replica.handle_input_for(now, input, options);
         Ok(())
     }
 

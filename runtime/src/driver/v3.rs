@@ -1,14 +1,14 @@
 //! Passes v3 requests to the replica.
 
-use quorate_core::replica::Input;
-use quorate_core::{Failover, Instant};
+use quorate_core::Instant;
+use quorate_core::replica::{Input, RequestOptions};
 
 use super::Driver;
 use crate::mailbox::Reply;
 use crate::mailbox::v3::{V3Header, V3Mail};
 
 impl Driver {
-    pub(super) fn handle_v3_mail(&mut self, now: Instant, mail: V3Mail, failover: Failover) {
+    pub(super) fn handle_v3_mail(&mut self, now: Instant, mail: V3Mail, options: RequestOptions) {
         let input = match mail {
             V3Mail::Call {
                 call,
@@ -44,7 +44,7 @@ impl Driver {
                     filter,
                     credit,
                 };
-                self.replica.handle_input_for(now, open, failover);
+                self.replica.handle_input_for(now, open, options);
                 if needs_previous {
                     return;
                 }
@@ -52,7 +52,7 @@ impl Driver {
             }
             V3Mail::Control(stream, control) => Input::control(stream, control),
         };
-        self.replica.handle_input_for(now, input, failover);
+        self.replica.handle_input_for(now, input, options);
     }
 
     /// Publishes the revision and term for v3 response headers. Runs before each output, so that no

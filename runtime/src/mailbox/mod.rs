@@ -166,6 +166,14 @@ impl Mail {
         }
     }
 
+    pub(crate) const fn deadline(&self) -> Option<std::time::Instant> {
+        if let Self::V3(v3::V3Mail::Call { deadline, .. }) = self {
+            *deadline
+        } else {
+            None
+        }
+    }
+
     pub(crate) fn payload_bytes(&self) -> usize {
         if let Self::Propose { command, .. } = self {
             command.weight()

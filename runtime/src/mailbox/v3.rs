@@ -46,6 +46,7 @@ pub(crate) enum V3Mail {
         admitted: Option<Index>,
         reply: V3Reply,
         failover: Failover,
+        deadline: Option<std::time::Instant>,
     },
     Cache(Box<View>),
     /// Opens the watch stream with this ID. Flow control in its watches bounds the channel.

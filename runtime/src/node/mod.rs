@@ -14,6 +14,7 @@ pub(crate) mod watch_stream;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use quorate_core::store::{
     Auth, Body, Command, Consistency, Filter, Header, Path, Query, Response, Snapshot,
@@ -37,20 +38,33 @@ const INLINE_NODES_MAX: usize = 1024;
 pub struct Node {
     shared: Arc<Shared>,
     failover: Failover,
+    deadline: Option<Instant>,
 }
 
 impl Node {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let failover = Failover::default();
-        Self { shared, failover }
+        Self {
+            shared,
+            failover: Failover::default(),
+            deadline: None,
+        }
     }
 
     /// Returns a handle with the given `failover`, which decides how soon an
     /// [impairment](Node::impairment) ends its requests and watches. By default, that is at once.
     #[must_use]
     pub fn with_failover(&self, failover: Failover) -> Self {
-        let shared = Arc::clone(&self.shared);
-        Self { shared, failover }
+        Self {
+            failover,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a handle whose v3 writes do not start at or after `deadline`. One that has started
+    /// by then may still take effect.
+    #[must_use]
+    pub fn with_deadline(self, deadline: Option<Instant>) -> Self {
+        Self { deadline, ..self }
     }
 
     /// Proposes a write, and returns once it is durable on a majority and applied on this member.

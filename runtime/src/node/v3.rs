@@ -120,6 +120,7 @@ impl Node {
             admitted,
             reply,
             failover: self.failover,
+            deadline: self.deadline,
         }))?;
         Ok(async move {
             let (term, outcome) = response.await.map_err(|_| RequestError::Dropped)??;

@@ -20,7 +20,12 @@ impl Clock {
     }
 
     pub(crate) fn now(&self) -> Instant {
-        Instant::default() + self.origin.elapsed()
+        self.instant(time::Instant::now())
+    }
+
+    /// Converts a standard `Instant`. One before the clock's start becomes zero.
+    pub(crate) fn instant(&self, at: time::Instant) -> Instant {
+        Instant::default() + at.saturating_duration_since(self.origin)
     }
 
     /// Converts `at` to a standard `Instant`, or `None` if that would overflow.

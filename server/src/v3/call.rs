@@ -7,10 +7,11 @@ use futures_util::stream::BoxStream;
 use http::request::Parts;
 use prost::Message;
 use prost_reflect::MethodDescriptor;
+use quorate_core::RequestError;
 use quorate_core::session::{Need, Permit};
 use quorate_proto as pb;
 use quorate_runtime::{Node, Owner, V3Header, WatchChannel};
-use tonic::Result;
+use tonic::{Result, Status};
 
 use super::api::Api;
 use super::error;
@@ -91,6 +92,18 @@ impl Call {
 
     pub(super) fn method(&self) -> &'static Method {
         &METHODS[self.method]
+    }
+
+    /// The error of a call whose deadline has passed while it ran.
+    ///
+    /// If Go's client gets `DeadlineExceeded` just before its own timer fires, it sends the call
+    /// again, even a write. So a change that may still take effect gets etcd's error for that.
+    pub(super) fn timeout_error(&self) -> Status {
+        if self.method().is_change() && matches!(self.format, Format::Grpc(_)) {
+            error::from_request(RequestError::Dropped)
+        } else {
+            error::deadline_exceeded()
+        }
     }
 
     pub(super) fn header(&self, header: V3Header) -> Option<pb::ResponseHeader> {

@@ -13,7 +13,7 @@ use http::{HeaderMap, StatusCode};
 use quorate_core::replica::Impairment;
 use quorate_core::{Failover, RequestError};
 use quorate_util::task::spawn;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tonic::{Result, Status};
 
 use super::api::Api;
@@ -186,9 +186,15 @@ async fn serve(
     } else {
         failover
     };
+    let deadline = timeout.map(|timeout| timeout.map(|it| record.started() + it));
+    // A lock's call must be able to leave its queue after the deadline.
+    let write_deadline = match deadline {
+        Ok(Some(deadline)) if method.is_change() => Some(deadline.into_std()),
+        Ok(_) | Err(_) => None,
+    };
     let mut reporter = Reporter::new(Arc::new(Call {
         api: Arc::clone(api),
-        node: node.with_failover(class),
+        node: node.with_failover(class).with_deadline(write_deadline),
         expects_continue: metadata.expect.is_some(),
         caller,
         head,
@@ -200,14 +206,18 @@ async fn serve(
         checks_credentials,
         stale_age_ms: OnceLock::new(),
     }));
-    let reply = match (admitted.map_err(Status::from), timeout) {
-        (Ok(()), Ok(timeout)) => {
-            let deadline = timeout.map(|it| reporter.call.record.started() + it);
+    let reply = match (admitted.map_err(Status::from), deadline) {
+        // `timeout_at` would poll the call once, which is enough to start a change.
+        (Ok(()), Ok(Some(deadline))) if deadline <= Instant::now() => {
+            response::failure(format, reporter.fail(error::deadline_exceeded()))
+        }
+        (Ok(()), Ok(deadline)) => {
             reporter.deadline = deadline;
+            let call = deadline.map(|_| Arc::clone(&reporter.call));
             let invocation = pin!(invoke(reporter, body));
-            match deadline {
-                Some(deadline) => (timeout_at(deadline, invocation).await)
-                    .unwrap_or_else(|_| response::failure(format, error::deadline_exceeded())),
+            match deadline.zip(call) {
+                Some((deadline, call)) => (timeout_at(deadline, invocation).await)
+                    .unwrap_or_else(|_| response::failure(format, call.timeout_error())),
                 None => invocation.await,
             }
         }

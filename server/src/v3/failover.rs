@@ -20,6 +20,7 @@ use super::methods::LOCAL;
 use super::services::auth::is_failed_login;
 use crate::admission::Limit;
 use crate::http::client_library::is_grpc_go;
+use crate::usage::Facts;
 
 /// How long an impaired member delays new HTTP/2 connections. A gRPC client that picks the first
 /// working address tries the next one after 250 ms. Refusing connections would also shut out
@@ -52,8 +53,10 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
     // Send GOAWAY. The connection's other streams continue, but its client may pick another address
     // for new calls.
     call.record.connection().drain();
-    // A write that timed out may still take effect, so it must not be reported as safe to retry.
-    if has_timed_out {
+    // A write that timed out may still take effect, and one whose result could not be encoded has.
+    // Neither must be reported as safe to retry.
+    let has_written = |facts: &mut Facts| facts.is_write && facts.revision.is_some();
+    if has_timed_out || call.record.facts(has_written) {
         return status;
     }
     call.record.refuse(Limit::SteppedAside);

@@ -228,6 +228,14 @@ impl Method {
         self.traits & any != 0
     }
 
+    /// Whether the call changes something and then returns, as opposed to reading, streaming or
+    /// waiting in a queue.
+    pub(super) const fn is_change(&self) -> bool {
+        matches!(self.kind, Write | Admin)
+            && matches!(self.handler, Handler::Unary(_))
+            && !self.has(LASTING)
+    }
+
     pub(super) const fn charge_kind(&self) -> ChargeKind {
         match self.traits & (LASTING | KEEPALIVE) {
             0 => ChargeKind::Brief,

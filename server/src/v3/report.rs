@@ -110,9 +110,10 @@ impl Drop for Reporter {
         if matches!(outcome, Outcome::Waiting | Outcome::Running)
             && self.deadline.is_some_and(|it| it <= Instant::now())
         {
+            let cause = call.timeout_error();
             outcome = Outcome::Failed {
-                cause: error::deadline_exceeded(),
-                code: Code::DeadlineExceeded,
+                code: cause.code(),
+                cause,
                 has_started: matches!(outcome, Outcome::Running),
             };
         }

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs three members on awkward networks, inside throwaway network namespaces.
 
-Needs unshare, ip, tc, nft, curl, socat and user namespaces. LOAD_SECONDS (default 15) sets the
+Needs unshare, ip, tc, nft, curl, socat, Go and user namespaces. LOAD_SECONDS (default 15) sets the
 length of the two cases with load.
 """
 
@@ -19,6 +19,7 @@ from launcher import (
     Member,
     Process,
     argument_parser,
+    build_go,
     enter_namespaces,
     equal,
     eventually,
@@ -239,9 +240,34 @@ def crowded_leader(server):
         assert clients.is_running() or clients.child.returncode == 0, clients.output()
 
 
+def cut_follower(server):
+    """Go's calls run into their deadline of 5 s at a follower whose link to its peers is cut."""
+    client, network = build_go(Path(__file__).with_name("transactions")), Network(server)
+    run("ip", "address", "add", "10.0.0.100/24", "dev", network.name)
+    with network.members(flags=["--listen-client-urls=http://0.0.0.0:2379"]):
+        follower = network.enter(network.leader() % 3 + 1)
+        peers = [f"10.0.0.{n}" for n in NUMBERS]
+        rules = (
+            "add table inet cut; add chain inet cut input { type filter hook input priority 0; };"
+            " add chain inet cut output { type filter hook output priority 0; };"
+            f" add rule inet cut input iifname eth0 ip saddr {{ {', '.join(peers)} }} drop;"
+            f" add rule inet cut output oifname eth0 ip daddr {{ {', '.join(peers)} }} drop"
+        )
+        with Process(client, *(f"{peer}:2379" for peer in peers)) as calls:
+            cuts = itertools.cycle([7, 2, 6, 3, 5, 4])
+            while calls.is_running():
+                time.sleep(2)
+                run(*follower, "nft", rules)
+                time.sleep(next(cuts))
+                run(*follower, "nft", "delete table inet cut")
+            print(calls.output(), end="")
+            equal(calls.child.returncode, 0)
+            assert "failed 0," not in calls.output(), "no call has met its deadline"
+
+
 def main():
     cases = [slow_link, lossy_link, tcp_only, small_mtu, dual_stack, link_local]
-    cases += [killed_leader, rejected_tcp, restarted_sidecar, crowded_leader]
+    cases += [killed_leader, rejected_tcp, restarted_sidecar, crowded_leader, cut_follower]
     cases = {case.__name__.replace("_", "-"): case for case in cases}
     parser = argument_parser(__doc__)
     parser.add_argument("cases", nargs="*", help=f"{', '.join(cases)}; by default all")

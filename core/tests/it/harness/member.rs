@@ -3,7 +3,7 @@
 use std::ops::{Deref, DerefMut};
 
 use quorate_core::membership::{ClusterFormat, ClusterOptions, ClusterSecret};
-use quorate_core::replica::{Input, Output};
+use quorate_core::replica::{Input, Output, RequestOptions};
 use quorate_core::store::v3::Call;
 use quorate_core::store::{Command, Consistency, Filter, Query, Store};
 use quorate_core::{
@@ -87,6 +87,8 @@ pub(crate) struct Member {
     pub(crate) outputs: Outputs,
     /// The class of the client that sends the next requests and watches.
     pub(crate) failover: Failover,
+    /// The deadline of the requests that follow.
+    pub(crate) client_deadline: Option<Instant>,
     pub(crate) write_completion: Completion,
     pub(crate) checkpoint_completion: Completion,
     /// The options for the next restart.
@@ -124,6 +126,7 @@ impl Member {
             now,
             outputs: Outputs::default(),
             failover: Failover::default(),
+            client_deadline: None,
             write_completion: Completion::Immediate,
             checkpoint_completion: Completion::Immediate,
             options,
@@ -158,9 +161,11 @@ impl Member {
     }
 
     pub(crate) fn input(&mut self, input: Input) {
-        self.driver
-            .replica
-            .handle_input_for(self.now, input, self.failover);
+        let options = RequestOptions {
+            failover: self.failover,
+            deadline: self.client_deadline,
+        };
+        (self.driver.replica).handle_input_for(self.now, input, options);
     }
 
     pub(crate) fn request(&mut self, build: impl FnOnce(RequestId) -> Input) -> RequestId {

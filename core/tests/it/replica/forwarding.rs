@@ -160,7 +160,7 @@ fn a_leader_accepts_forwarded_writes_unless_its_disk_is_full() {
     };
     let requests = vec![write(7)];
     member.deliver(2, 1, MessageBody::Propose { requests });
-    assert_eq!(member.replica.status().last, id(2, 1));
+    assert_eq!(member.replica.raft().last(), id(2, 1));
 
     member.input(Input::DiskFull(true));
     let requests = vec![write(8), write(9)];
@@ -169,7 +169,7 @@ fn a_leader_accepts_forwarded_writes_unless_its_disk_is_full() {
         tickets: vec![8, 9],
     };
     assert_eq!(member.outputs.count_sent(&refusal), 1);
-    assert_eq!(member.replica.status().last, id(2, 1));
+    assert_eq!(member.replica.raft().last(), id(2, 1));
 }
 
 /// Without a request ID, a retry would execute the write twice.
@@ -182,7 +182,7 @@ fn a_forwarded_write_without_an_id_is_a_protocol_violation() {
     }];
     member.deliver(2, 1, MessageBody::Propose { requests });
     assert_eq!(member.outputs.faults.len(), 1);
-    assert_eq!(member.replica.status().last, id(1, 1));
+    assert_eq!(member.replica.raft().last(), id(1, 1));
 }
 
 /// Replies to an earlier process, and its writes, must not be mistaken for this one's.
@@ -280,4 +280,42 @@ fn a_full_leader_refuses_a_write_if_no_other_member_takes_over() {
     member.advance_clock(half_timeout);
     member.step();
     member.assert_results(&[(write, Err(RequestError::DiskFull))]);
+}
+
+#[test]
+fn a_write_with_no_time_left_has_no_effect() {
+    for mut member in [follower(), Member::leader_of(3)] {
+        member.poll();
+        member.outputs.clear();
+        let last = member.replica.raft().last();
+        member.client_deadline = Some(member.now);
+        let write = member.propose(set("/a"));
+        member.poll();
+        member.assert_results(&[(write, Err(RequestError::Busy))]);
+        assert_eq!(member.outputs.forwarded(), []);
+        assert_eq!(member.replica.raft().last(), last);
+    }
+}
+
+#[test]
+fn a_write_is_not_resent_after_its_deadline() {
+    let mut member = follower();
+    let time_left = Config::default().heartbeat_interval;
+    member.client_deadline = Some(member.now + time_left);
+    let hurried = member.propose(set("/a"));
+    member.client_deadline = None;
+    let patient = member.propose(set("/b"));
+    member.poll();
+    assert_eq!(member.outputs.forwarded().len(), 2);
+    member.outputs.clear();
+
+    member.advance_clock(time_left);
+    member.deliver(3, 2, append(id(1, 1), &[entry(2, 2)], 2));
+    let resent = member.outputs.forwarded();
+    assert_eq!(
+        Vec::from_iter(resent.iter().map(|it| it.ticket)),
+        [patient.0]
+    );
+    // The first copy may still commit.
+    member.assert_results(&[(hurried, Err(RequestError::Dropped))]);
 }

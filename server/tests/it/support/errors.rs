@@ -25,6 +25,7 @@ pub(crate) const NO_LEADER: Error<'_> = (Code::Unavailable, "no leader");
 pub(crate) const NO_SPACE: Error<'_> = (Code::ResourceExhausted, "mvcc: database space exceeded");
 pub(crate) const PERMISSION_DENIED: Error<'_> = (Code::PermissionDenied, "permission denied");
 pub(crate) const SERVER_STOPPED: Error<'_> = (Code::Unavailable, "server stopped");
+pub(crate) const TIMED_OUT: Error<'_> = (Code::Unavailable, "request timed out");
 pub(crate) const TOO_LARGE: Error<'_> = (Code::InvalidArgument, "request is too large");
 pub(crate) const TOO_MANY_OPS: Error<'_> =
     (Code::InvalidArgument, "too many operations in txn request");

@@ -40,6 +40,40 @@ async fn health_is_served_unknown_methods_are_refused_and_calls_are_counted() {
 }
 
 #[tokio::test]
+async fn a_call_with_no_time_left_has_no_effect() {
+    let (_server, client) = start_with_client(&[]).await;
+    let revision = put(&client, "kept", "").await;
+    let late = client.with_metadata("grpc-timeout", "0n").unwrap();
+    let member = pb::MemberAddRequest {
+        peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
+        is_learner: true,
+    };
+    for _ in 0..20 {
+        assert_code(late.put(put_request("a", "")).await, Code::DeadlineExceeded);
+        let transaction = txn_request([put_op("a", "")]);
+        assert_code(late.txn(transaction).await, Code::DeadlineExceeded);
+        let added = late.unary::<_, ()>("/etcdserverpb.Cluster/MemberAdd", member.clone());
+        assert_code(added.await, Code::DeadlineExceeded);
+    }
+    assert_eq!(put(&client, "kept", "").await, revision + 1);
+    let members =
+        client.unary::<(), pb::MemberListResponse>("/etcdserverpb.Cluster/MemberList", ());
+    assert_eq!(members.await.unwrap().members.len(), 1);
+}
+
+/// Go's client sends a call again after `DeadlineExceeded`, unless its own timer has fired.
+#[tokio::test]
+async fn a_write_that_outlasts_its_deadline_gets_an_error_that_no_client_retries() {
+    let cluster = Cluster::start(2, &["--election-timeout=3000"]).await;
+    let leader = cluster.leader().await;
+    let client = connect(cluster.addresses()[leader]);
+    put(&client, "a", "").await;
+    cluster.pause(1 - leader).await;
+    let hurried = client.with_metadata("grpc-timeout", "500m").unwrap();
+    assert_fails(hurried.put(put_request("a", "")).await, errors::TIMED_OUT);
+}
+
+#[tokio::test]
 async fn without_a_leader_only_streams_that_require_one_end() {
     let mut cluster = Cluster::start(2, &[]).await;
     let client = connect(cluster.addresses()[0]);

@@ -7,6 +7,7 @@
 
 mod change;
 mod changes;
+mod deadlines;
 mod entries;
 mod peers;
 mod priority;
@@ -43,6 +44,7 @@ pub(super) struct Member {
     /// Its local time. `None` under a driver without these hooks, such as the exhaustive search.
     clock: Option<Instant>,
     requests: refusals::Requests,
+    deadlines: deadlines::Deadlines,
     /// Since when it has reported an impairment under which it cannot keep up.
     impaired_since: Option<Instant>,
     peers: peers::Peers,
@@ -118,6 +120,7 @@ impl Checks {
                     Err(_) => None,
                 };
                 self.check_read(node_index, *request, header)?;
+                self.end_deadline(node_index, *request);
                 self.records[node_index].quota.release(*request);
                 if let Some(allowed) = self.records[node_index].decisions.transfers.remove(request)
                 {
@@ -129,6 +132,7 @@ impl Checks {
                 message: PeerMessage::Raft(message),
                 ..
             } => {
+                self.check_forwarded_in_time(node_index, &message.body)?;
                 self.check_announcement(node_index, &message.body, replica)?;
                 self.check_disk_report(node_index, &message.body, replica)?;
                 self.check_sent_refusal(now, node_index, &message.body, replica)

@@ -84,6 +84,12 @@ impl Requests {
             .and_modify(|pending| pending.is_cancelled = true);
     }
 
+    pub(super) fn require_refusal(&mut self, request: RequestId, property: &'static str) {
+        if let Some(pending) = self.0.get_mut(&request) {
+            pending.must_refuse.get_or_insert(property);
+        }
+    }
+
     pub(super) fn was_paced(&self, request: RequestId) -> bool {
         let pending = self.0.get(&request);
         pending.is_some_and(|it| it.justifications.paced)
@@ -410,7 +416,7 @@ impl Checks {
         Ok(())
     }
 
-    /// J1, J3: no pending request had to be refused. J4: the queues count no more than these.
+    /// J1, J3, L9: no pending request had to be refused. J4: the queues count no more than these.
     pub(super) fn check_pending_requests(&self, node_index: usize, replica: &Replica) -> Verdict {
         let requests = &self.records[node_index].decisions.requests;
         let queues = replica.queues();

@@ -289,9 +289,9 @@ impl Simulation {
             let cancel = Event::cancel(node_index, incarnation, request);
             self.ctx.schedule_now(cancel);
         }
-        if client < self.ctx.options.clients {
-            self.injector().cancel_soon(node_index, request);
-        }
+        let time_left = (client < self.ctx.options.clients)
+            .then(|| self.give_up_soon(node_index, request, invocation))
+            .flatten();
         match invocation {
             Invocation::Write(command) => {
                 let command = (**command).clone();
@@ -299,7 +299,7 @@ impl Simulation {
                 match invocation.v3() {
                     // Only a proposal can carry a request ID.
                     Some(call) if command.client.is_none() => {
-                        self.submit_v3(node_index, request, &command, call)?
+                        self.submit_v3(node_index, request, &command, call, time_left)?
                     }
                     Some(_) | None => {
                         self.step_replica(node_index, Input::Propose { request, command })?
@@ -311,6 +311,30 @@ impl Simulation {
             Invocation::Read(query) => {
                 let query = query.clone();
                 self.step_replica(node_index, Input::Read { request, query })
+            }
+        }
+    }
+
+    /// Sometimes lets the client give up on a request early. Most clients then cancel it. Some v3
+    /// writes carry a deadline instead, and this returns the time that they have left.
+    fn give_up_soon(
+        &mut self,
+        node_index: usize,
+        request: RequestId,
+        invocation: &Invocation,
+    ) -> Option<Duration> {
+        let is_v3_write = matches!(invocation, Invocation::Write(it) if it.client.is_none())
+            && invocation.v3().is_some()
+            && Access::of(invocation) == Access::Write;
+        let mut injector = self.injector();
+        match request.0 % 4 {
+            0 if is_v3_write => {
+                (injector.early_give_up(node_index, request)).map(|_| Duration::ZERO)
+            }
+            1 if is_v3_write => injector.early_give_up(node_index, request),
+            _ => {
+                injector.cancel_soon(node_index, request);
+                None
             }
         }
     }
@@ -445,7 +469,9 @@ impl Simulation {
         if let Some(submission) = submission.filter(|_| is_refused && self.checks.is_enabled()) {
             self.checks.witness.on_refusal(submission)?;
         }
+        let local = self.nodes[node_index].clock.read(self.ctx.now);
         if let Some(submission) = submission.filter(|_| result == Err(RequestError::Dropped))
+            && caller.deadline.is_none_or(|it| local < it)
             && !may_share_id(&attempt)
         {
             self.check_unknown_outcome(node_index, request, submission)?;

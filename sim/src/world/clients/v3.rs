@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_core::replica::Input;
+use quorate_core::replica::{Input, RequestOptions};
 use quorate_core::store::v3::{Call, Notification, Outcome, WatchUpdate};
 use quorate_core::store::{Command, Header};
 use quorate_core::{EndReason, RequestId, V2Index, WatchId};
@@ -33,10 +33,18 @@ impl Simulation {
         request: RequestId,
         command: &Command,
         call: &Call,
+        time_left: Option<Duration>,
     ) -> Verdict {
         self.nodes.allow_activation(&self.ctx, node_index);
         let local = self.nodes[node_index].clock.read(self.ctx.now);
-        let replica = &mut self.nodes[node_index].running_mut().replica;
+        let process = self.nodes[node_index].running_mut();
+        let deadline = time_left.map(|it| local + it);
+        if let Some((deadline, pending)) = deadline.zip(process.requests.get_mut(&request)) {
+            pending.deadline = Some(deadline);
+            self.checks
+                .on_deadline(node_index, request, local, deadline);
+        }
+        let replica = &mut process.replica;
         self.ctx.log(&[node_index], || {
             format!("n{node_index} < {request} {call:?}")
         });
@@ -55,7 +63,8 @@ impl Simulation {
             call,
             admitted,
         };
-        replica.handle_input_for(local, input, failover_of(request.0));
+        let failover = failover_of(request.0);
+        replica.handle_input_for(local, input, RequestOptions { failover, deadline });
         self.request_poll(node_index)
     }
 

@@ -88,29 +88,37 @@ impl Injector<'_> {
         Duration::from_micros(draw.below(intensity * 100))
     }
 
-    /// May have the client cancel a request (K10), mostly within 2 ms of its arrival.
+    /// May have the client cancel a request.
     pub(in crate::world) fn cancel_soon(&mut self, node_index: usize, request: RequestId) {
+        if let Some(delay) = self.early_give_up(node_index, request) {
+            let cancel = Event::cancel(node_index, self.nodes[node_index].incarnation, request);
+            self.ctx.schedule(delay, cancel);
+        }
+    }
+
+    /// The time after which the client gives up on a request (K10), if it does. That is mostly
+    /// within 2 ms of its arrival.
+    pub(in crate::world) fn early_give_up(
+        &mut self,
+        node_index: usize,
+        request: RequestId,
+    ) -> Option<Duration> {
         let intensity = self.ctx.faults.intensity(FaultId::QUICK_CANCEL);
         if intensity == 0 {
-            return;
+            return None;
         }
         let incarnation = self.nodes[node_index].incarnation;
         let count = (incarnation << 32) | request.0;
         let stream = streams::QUICK_CANCEL | node_index as u64;
         let mut draw = self.ctx.draw(Purpose::Request, stream, count);
         let chance = draw.percent(intensity / 5);
-        if self.ctx.faults.try_inject(
-            FaultId::QUICK_CANCEL,
-            Place::Node(node_index),
-            count,
-            chance,
-        ) {
+        let (fault, place) = (FaultId::QUICK_CANCEL, Place::Node(node_index));
+        let gives_up = self.ctx.faults.try_inject(fault, place, count, chance);
+        gives_up.then(|| {
             let soon = Duration::from_millis(2);
             let delay_max = *draw.pick(&[soon, soon, 20 * soon, self.ctx.timeout_max()]);
-            let delay = draw.duration_below(delay_max);
-            self.ctx
-                .schedule(delay, Event::cancel(node_index, incarnation, request));
-        }
+            draw.duration_below(delay_max)
+        })
     }
 
     /// Arms a crash between two outputs of a replica, or during a WAL write (P2).

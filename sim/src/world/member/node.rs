@@ -134,6 +134,8 @@ pub struct PendingRequest {
     pub letter: Rc<Attempt>,
     /// For a write, its submission number, under which the checkers know it.
     pub handed: Option<u64>,
+    /// When the client of a v3 write gives up, on the member's clock.
+    pub(in crate::world) deadline: Option<quorate_core::Instant>,
 }
 
 impl PendingRequest {
@@ -141,6 +143,7 @@ impl PendingRequest {
         Self {
             letter: attempt,
             handed: submission,
+            deadline: None,
         }
     }
 

@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use quorate_core::raft::Raft;
-use quorate_core::replica::Input;
+use quorate_core::replica::{Input, RequestOptions};
 use quorate_core::store::Event as StoreEvent;
 use quorate_core::{NodeId, Replica, RequestId, WatchId};
 
@@ -125,8 +125,11 @@ impl Nodes {
         };
         ctx.log(&[node_index], || trace::log::input_line(node_index, &input));
         checks.before_input(ctx.now, node_index, &input, &process.replica);
-        let failover = failover_of_input(&input);
-        process.replica.handle_input_for(local, input, failover);
+        let options = RequestOptions {
+            failover: failover_of_input(&input),
+            deadline: None,
+        };
+        process.replica.handle_input_for(local, input, options);
     }
 
     /// A leader may activate a newer cluster format on any input, and the checkers would take that
