@@ -46,6 +46,7 @@ tls:
     requireCertificate: true
     # Admit only client certificates with this DNS name, for a CA that also signs for others. The
     # chart adds it to the certificates that it requests. Use a name that no server has.
+    # Required with cert-manager.
     allowedHostname: ""
     # Further host names for the server certificate.
     extraDnsNames: []

@@ -352,6 +352,7 @@ def bad_values_are_refused(release):
         ("tls.client.source=existing", "needs a secretName"),
         ("backup.enabled=true,backup.to=/tmp", "backup.to must be"),
         ("tls.client.allowedHostname=a,tls.client.requireCertificate=false", "needs client cert"),
+        ("tls.client.source=cert-manager,tls.client.issuerRef.name=a", "allowedHostname, or every"),
         ("image.digest=latest", "does not match pattern"),
         ("extraVolumes[0].name=data", 'the chart uses the name "data"'),
         ("extraVolumes[0].name=peer-tls", 'the chart uses the name "peer-tls"'),

@@ -21,6 +21,9 @@
 {{- if and $client.allowedHostname (or (eq $client.source "none") (not $client.requireCertificate)) }}
 {{- fail "tls.client.allowedHostname needs client certificates: set tls.client.source and tls.client.requireCertificate" }}
 {{- end }}
+{{- if and (eq $client.source "cert-manager") $client.requireCertificate (not $client.allowedHostname) }}
+{{- fail "cert-manager needs tls.client.allowedHostname, or every certificate of the issuer could connect: add a DNS name such as client.quorate.internal to your clients' certificates, and set it there" }}
+{{- end }}
 {{- $rolloutId := include "quorate.rolloutId" . }}
 apiVersion: apps/v1
 kind: StatefulSet
