@@ -102,6 +102,8 @@ pub struct ExtendedOptions {
     /// `--initial-cluster-state existing`: an uninitialized member joins the running cluster at the
     /// other URLs in [`Options::cluster`]. Its own URLs there must have been added as a member.
     pub join: bool,
+    /// With a permit, the member bootstraps despite `join`, unless that cluster already runs.
+    pub permit: quorate_core::start::Permit,
     /// `--force-new-cluster`: keep the data, but become the only member of a new cluster.
     pub force_new_cluster: bool,
     /// `--force-new-cluster-on` names another member, so `replaces_cluster` is meant for that one.

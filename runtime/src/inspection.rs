@@ -233,6 +233,7 @@ fn flags(options: &Options, extended: &ExtendedOptions) -> Flags {
     // A program may format the directory with `disk_id`, and then start without `format`.
     let may_bootstrap = options.format || !extended.join && is_formatted(&options.data_dir);
     flags.is_existing = flags.lists_others || !may_bootstrap;
+    flags.permit = extended.permit;
     flags.force = match (extended.force_new_cluster, extended.forces_another_member) {
         (true, _) => Force::Here,
         (false, true) => Force::Elsewhere,

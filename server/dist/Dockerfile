@@ -24,7 +24,6 @@ EXPOSE 2379/tcp 2380/tcp 2380/udp
 # These have the lowest precedence, so a configuration file, variables and flags all override them.
 ENV QUORATE_DEFAULT_DATA_DIR=/data \
     QUORATE_DEFAULT_ETCD_WORKING_DIR=/var/lib/etcd \
-    QUORATE_DEFAULT_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
     QUORATE_DEFAULT_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379 \
     QUORATE_DEFAULT_LISTEN_METRICS_URLS=http://127.0.0.1:2381
 STOPSIGNAL SIGTERM

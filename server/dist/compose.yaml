@@ -14,6 +14,7 @@ x-member: &member
     start_period: 60s
 
 x-flags: &flags
+  QUORATE_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   QUORATE_LISTEN_PEER_URLS: http://0.0.0.0:2380
   QUORATE_INITIAL_CLUSTER: a=http://a:2380,b=http://b:2380,c=http://c:2380
 

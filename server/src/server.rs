@@ -31,7 +31,9 @@ use crate::probes::Probes;
 use crate::proxy::{Proxy, ProxyError};
 use crate::router::Router;
 pub use crate::start::dry_run::{DryRun, dry_run};
-use crate::start::{Plan, Refusal, extended_options, note_data_dir, runtime_options};
+use crate::start::{
+    Plan, Refusal, extended_options, note_data_dir, record_loopback, runtime_options, use_up_permit,
+};
 use crate::statefulset::Pod;
 use crate::telemetry::event_log::Run;
 use crate::telemetry::health_inputs::HealthInputs;
@@ -220,6 +222,8 @@ impl Server {
         }
         plan.etcd.receipt.store().await;
         note_data_dir(&settings);
+        use_up_permit(&settings);
+        record_loopback(&settings);
         default_quota.store();
         // A generated certificate is kept in the data directory, which is locked only from here on.
         let auto_tls = client_tls.filter(|tls| tls.pair.is_none());

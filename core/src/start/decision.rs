@@ -91,6 +91,10 @@ pub enum Decision {
     NothingToRecover,
     /// Refuse `--initial-cluster-state existing` without data or other members.
     NothingToJoin,
+    /// Refuse to bootstrap the only member of a cluster from `quoratectl init` without a permit.
+    MissingPermit,
+    /// Refuse to resume on loopback only, where the member would be healthy but unreachable.
+    MissingClientUrls,
     /// Refuse to bootstrap a cluster that already runs.
     AlreadyBootstrapped,
     /// Refuse to start in a cluster that was replaced.
@@ -134,6 +138,8 @@ impl Decision {
             | Self::DataElsewhere
             | Self::NothingToRecover
             | Self::NothingToJoin
+            | Self::MissingPermit
+            | Self::MissingClientUrls
             | Self::AlreadyBootstrapped
             | Self::Replaced
             | Self::CopiedDirectory

@@ -17,6 +17,9 @@ pub struct Facts {
     pub etcd: Option<EtcdDirectory>,
     /// Earlier data of this member in other directories.
     pub other_data: Vec<OtherData>,
+    /// Whether the flags name no client URL, although the last start may have served other
+    /// machines. The image of releases up to 0.6.0 did that by default.
+    pub lacks_client_urls: bool,
     /// Gathered for [`Need::Log`](super::Need::Log).
     pub log: Option<Log>,
     /// Gathered for [`Need::Address`](super::Need::Address).
@@ -36,6 +39,8 @@ pub struct Flags {
     pub may_become_proxy: bool,
     /// `--initial-cluster-state existing`.
     pub is_existing: bool,
+    /// Whether the member may bootstrap despite `is_existing`.
+    pub permit: Permit,
     /// Whether the flags lead to other members, through which to join.
     pub lists_others: bool,
     /// `--statefulset`, as long as the other pods have not been asked.
@@ -46,6 +51,25 @@ pub struct Flags {
     pub replaces: Option<u64>,
     /// Whether `--bump-revision` is set.
     pub bumps_revision: bool,
+}
+
+/// The permission for the first start of a cluster from `quoratectl init`, whose configuration says
+/// `existing`. It is a file, which the first start uses up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Permit {
+    /// There is none, and the configuration is not from `init`.
+    #[default]
+    Unneeded,
+    /// The configuration is from `init`, but there is none that this start could use up.
+    Missing,
+    /// There is one.
+    Granted,
+}
+
+impl Permit {
+    /// The name of the file.
+    pub const FILE: &str = "first-start";
 }
 
 /// Which member is to force a new cluster.

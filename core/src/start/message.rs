@@ -7,7 +7,7 @@ use alloc::format;
 use alloc::string::{String, ToString as _};
 
 use super::new_member::ignored_data;
-use super::{Action, Decision, Facts, Files, Force, OtherKind, PeerState, Replacement};
+use super::{Action, Decision, Facts, Files, Force, OtherKind, PeerState, Permit, Replacement};
 
 /// How a member with obsolete data joins another cluster.
 const REJOIN: &str = "first set --initial-cluster-state existing, and list that cluster's members \
@@ -74,6 +74,10 @@ impl Decision {
                 "there is no data, so this member forms a new, empty cluster, unless its initial \
                  members have formed it before"
             }
+            Self::Join if facts.flags.permit == Permit::Missing => &format!(
+                "there is no data, so this member waits to join its cluster. {}",
+                missing_permit(path)
+            ),
             Self::Join => "there is no data, and --initial-cluster-state is existing",
             Self::Restore => "the data directory was restored, and its cluster has yet to form",
             Self::Convert => &format!("{etcd} holds etcd's data"),
@@ -130,6 +134,13 @@ impl Decision {
                 (facts.flags.replaces).map_or("--bump-revision", |_| "--replaces-cluster")
             ),
             Self::NothingToJoin => "it holds no data, and --initial-cluster lists no other member",
+            Self::MissingPermit => &format!("it holds no data. {}", missing_permit(path)),
+            Self::MissingClientUrls => {
+                "--listen-client-urls is not set, so only this container could reach a member \
+                 that may have served others. Pass --listen-client-urls http://0.0.0.0:2379 to \
+                 serve every client that reaches the container, or http://localhost:2379 to serve \
+                 none from outside"
+            }
             Self::AlreadyBootstrapped => &format!(
                 "it holds no data, but the member at {} has already bootstrapped this cluster",
                 peer_in(facts, PeerState::SameCluster)
@@ -192,6 +203,15 @@ impl Replacement {
 fn peer_in(facts: &Facts, state: PeerState) -> &str {
     let found = facts.peers.iter().flatten().find(|it| it.state == state);
     found.map_or("", |it| &it.url)
+}
+
+fn missing_permit(path: &str) -> String {
+    format!(
+        "A configuration from `quoratectl init` forms a cluster only once. If the data is lost, \
+         check --data-dir and the mounts, and then replace the member or restore a backup. Only if \
+         the cluster has never run, create the empty file {path}/{} on each member, and restart it",
+        Permit::FILE
+    )
 }
 
 fn data_elsewhere(facts: &Facts) -> Option<String> {

@@ -16,6 +16,8 @@
 //!
 //! * No member serves an empty store while it has evidence of earlier data, or a flag that makes
 //!   sense only with data. `--force-new-cluster` alone does not count, because etcd accepts it.
+//! * With `--initial-cluster-state existing`, a member bootstraps only if it has a [`Permit`] and
+//!   no listed member runs a cluster. So a configuration from `quoratectl init` bootstraps once.
 //! * `--force-new-cluster` takes effect, or is left over from the last start of the same member, or
 //!   stops the start.
 //! * A directory that is known to be a copy never joins the cluster that it came from.
@@ -33,7 +35,7 @@ pub use decision::{Action, Decision, Need};
 pub use etcd::{Conversion, EtcdData, EtcdDirectory};
 pub use facts::{
     Address, Directory, Facts, Files, Flags, Force, LastStart, Log, OtherData, OtherKind, Peer,
-    PeerState, Replacement, Stage,
+    PeerState, Permit, Replacement, Stage,
 };
 
 /// Decides how to start.
@@ -53,6 +55,7 @@ pub fn decide(facts: &Facts) -> Result<Decision, Need> {
     }
     match directory.stage {
         Stage::Empty | Stage::Bootstrapping | Stage::Restored => new_member::decide(facts),
+        _ if facts.lacks_client_urls => Ok(Decision::MissingClientUrls),
         Stage::Initialized | Stage::Forcing => member::decide(facts),
     }
 }

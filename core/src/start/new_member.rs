@@ -1,6 +1,6 @@
 //! Decides for a directory that has not been part of a cluster.
 
-use super::{Decision, Facts, Force, Need, OtherData, OtherKind, PeerState, Stage};
+use super::{Decision, Facts, Force, Need, OtherData, OtherKind, PeerState, Permit, Stage};
 
 pub(super) fn decide(facts: &Facts) -> Result<Decision, Need> {
     let (flags, directory) = (&facts.flags, &facts.directory);
@@ -24,7 +24,7 @@ pub(super) fn decide(facts: &Facts) -> Result<Decision, Need> {
         Decision::ForceRestored
     } else if is_restored {
         Decision::Restore
-    } else if is_joining(facts) {
+    } else if is_joining(facts) && !is_first_start(facts)? {
         join(facts)?
     } else {
         bootstrap(facts)
@@ -44,6 +44,17 @@ fn is_joining(facts: &Facts) -> bool {
     facts.flags.is_existing && facts.directory.stage == Stage::Empty
 }
 
+/// A copy of a member's original folder has an unused permit, also if the member is a replacement.
+/// So any evidence of an earlier cluster voids it. If that cluster is only down, the bootstrap
+/// waits for its members, which then refuse it.
+fn is_first_start(facts: &Facts) -> Result<bool, Need> {
+    if facts.flags.permit != Permit::Granted || !facts.other_data.is_empty() {
+        return Ok(false);
+    }
+    let mut peers = facts.peers.as_ref().ok_or(Need::Peers)?.iter();
+    Ok(peers.all(|it| matches!(it.state, PeerState::Absent | PeerState::Starting)))
+}
+
 fn join(facts: &Facts) -> Result<Decision, Need> {
     let flags = &facts.flags;
     // A survivor that once joined still says `existing`, and may have the wrong directory. But if
@@ -56,6 +67,8 @@ fn join(facts: &Facts) -> Result<Decision, Need> {
     }
     Ok(if flags.lists_others {
         Decision::Join
+    } else if flags.permit == Permit::Missing {
+        Decision::MissingPermit
     } else {
         Decision::NothingToJoin
     })

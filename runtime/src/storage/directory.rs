@@ -13,6 +13,7 @@ use std::ops::Deref;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use quorate_core::start::Permit;
 use quorate_core::wal::{Wal, WalLimits};
 use quorate_core::{BootstrapRecord, BootstrapState, DiskId};
 use quorate_storage::disk::{Disk, FileSystem as _};
@@ -116,6 +117,7 @@ impl DataDir {
         info!(directory = %self.path().display(), "creating data directory");
         let mut unrelated = list_names(self.path())?;
         unrelated.retain(|name| !is_reserved_name(name) && name != LOST_AND_FOUND);
+        unrelated.retain(|name| name != Permit::FILE);
         if let Some(first) = unrelated.first() {
             warn!(
                 directory = %self.path().display(),

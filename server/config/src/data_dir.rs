@@ -7,12 +7,13 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{self, Path, PathBuf};
 
 use quorate_runtime::{DirectoryState, is_formatted};
 
+use super::UsageError;
 use super::flags::{Flags, Layer};
-use super::warnings::Warnings;
 
 /// The name of the configuration file in a folder from `quoratectl init`.
 const INIT_FILE: &str = "quorate.yaml";
@@ -20,6 +21,9 @@ const INIT_FILE: &str = "quorate.yaml";
 /// Where the manual installs that file for the packaged unit, and that unit's data directory.
 const SERVICE_FILE: &str = "/etc/quorate/quorate.yaml";
 const SERVICE_DATA_DIR: &str = "/var/lib/quorate";
+
+/// The subdirectory of etcd's data directory into which `--import-etcd-data` converts it.
+const CONVERTED: &str = "quorate";
 
 /// A directory that the member does not use, but might have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,8 +35,6 @@ pub struct Bypassed {
     /// Whether the command line overrides this directory. Several members share one configuration
     /// file that way, so quorate's data in the directory does not indicate a mistake.
     pub is_deliberate: bool,
-    /// Whether it is in `--etcd-working-dir`.
-    pub is_in_volume: bool,
     /// Whether it counts as holding data if this user may not read it.
     pub is_likely: bool,
 }
@@ -46,54 +48,87 @@ pub struct EtcdData {
 }
 
 impl EtcdData {
-    pub(super) fn new(flags: &Flags, warnings: &mut Warnings) -> Self {
+    pub(super) fn new(flags: &Flags) -> Result<Self, UsageError> {
         let mut data = Self {
             converts: flags.is_on("import-etcd-data"),
             default_dir: default_dir(flags),
             wal_dir: flags.path("wal-dir"),
         };
         let Some(working_dir) = working_dir(flags) else {
-            return data;
+            return Ok(data);
         };
-        let (etcd_dir, own_dir) = (working_dir.join(etcd_path(flags)), flags.path("data-dir"));
-        let is_used = |path: &Path| {
-            // The operator may have deleted etcd's files since `--import-etcd-data` created
-            // `quorate`.
-            holds_etcd_data(path) || is_formatted(path) || path.join("quorate").is_dir()
-        };
+        let (etcd_dir, own_dir) = (working_dir.join(etcd_path(flags)), own_dir(flags));
         if !is_used(&etcd_dir) {
-            return data;
+            return Ok(data);
         }
-        if let Some(used) = own_dir
-            .iter()
-            .chain(&data.default_dir)
-            .find(|it| is_used(it))
-        {
-            warnings.doubt(format!(
-                "using the data in {}, and not that in {}, where etcd keeps it; set --data-dir to \
-                 an absolute path to choose",
-                used.display(),
-                etcd_dir.display()
-            ));
+        let mut others = [own_dir.clone()].into_iter().chain(default_dir(flags));
+        if holds_member(&own_dir) {
             // A member that has its own data uses `default_dir` only to look for a restore that it
             // would ignore. Unless `default_dir` holds etcd's data, look in etcd's directory
             // instead.
-            let has_own_data = own_dir.as_deref().is_some_and(is_formatted);
-            if !has_own_data || data.default_dir.as_deref().is_some_and(holds_etcd_data) {
-                return data;
+            if data.default_dir.as_deref().is_some_and(holds_etcd_data) {
+                return Ok(data);
             }
+        } else if holds_member(&own_dir.join(CONVERTED)) {
+            return Ok(data);
+        } else if let Some(other) = others.find(|it| is_used(it)) {
+            return Err(UsageError::new(format!(
+                "both {} and {}, where etcd keeps it, hold data; set --data-dir to the absolute \
+                 path of the right one",
+                other.display(),
+                etcd_dir.display()
+            )));
         }
         data.wal_dir = data.wal_dir.map(|path| working_dir.join(path));
         data.default_dir = Some(etcd_dir);
-        data
+        Ok(data)
     }
 }
 
-/// The data directory. Without `--data-dir` it is `NAME.quorate`, unless quorate's data is only in
-/// etcd's default, as after `etcdutl snapshot restore`, or only beside the configuration file.
-pub(super) fn resolve(flags: &Flags, name: &str) -> PathBuf {
+/// The data directory.
+pub(super) fn resolve(flags: &Flags) -> PathBuf {
+    volume(flags).map_or_else(|| own_dir(flags), |it| it.join(etcd_path(flags)))
+}
+
+/// `--wal-dir`. A relative one follows the data into the volume, or the next container would lack
+/// the log.
+pub(super) fn wal_dir(flags: &Flags) -> Option<PathBuf> {
+    let path = flags.path("wal-dir")?;
+    Some(volume(flags).unwrap_or_default().join(path))
+}
+
+/// `--etcd-working-dir`, if the member keeps its own data in there, as etcd would. etcd's data and
+/// its conversion are found through [`EtcdData`] instead.
+fn volume(flags: &Flags) -> Option<PathBuf> {
+    let working_dir = working_dir(flags)?;
+    let (etcd_dir, own_dir) = (working_dir.join(etcd_path(flags)), own_dir(flags));
+    if is_used(&own_dir) || default_dir(flags).is_some_and(|it| is_used(&it)) {
+        return None;
+    }
+    // A mount of other files below the working directory creates that too, but not on a volume.
+    let is_only_a_parent = !is_on_volume(&etcd_dir) && is_on_volume(&own_dir);
+    (is_formatted(&etcd_dir) || !is_used(&etcd_dir) && !is_only_a_parent).then_some(working_dir)
+}
+
+/// Whether a directory is or would be on another file system than the root.
+fn is_on_volume(path: &Path) -> bool {
+    let device = |path: &Path| Some(fs::metadata(path).ok()?.dev());
+    let path = path::absolute(path).unwrap_or_default();
+    path.ancestors().find_map(device) != device(Path::new("/"))
+}
+
+/// The operator may have deleted etcd's files since their conversion.
+fn is_used(path: &Path) -> bool {
+    holds_etcd_data(path) || is_formatted(path) || path.join(CONVERTED).is_dir()
+}
+
+/// The data directory, apart from `--etcd-working-dir`. Without `--data-dir` it is `NAME.quorate`,
+/// unless quorate's data is only in etcd's default, as after `etcdutl snapshot restore`, or only
+/// beside the configuration file.
+fn own_dir(flags: &Flags) -> PathBuf {
     flags.path("data-dir").unwrap_or_else(|| {
-        let (own, etcd) = (PathBuf::from(format!("{name}.quorate")), etcd_path(flags));
+        let own = PathBuf::from(format!("{}.quorate", flags.text("name")));
+        let etcd = etcd_path(flags);
         if is_formatted(&etcd) && !is_formatted(&own) {
             return etcd;
         }
@@ -104,12 +139,22 @@ pub(super) fn resolve(flags: &Flags, name: &str) -> PathBuf {
     })
 }
 
+/// Whether this runs in the container image, which alone sets that default.
+pub(super) fn is_image(flags: &Flags) -> bool {
+    flags.in_layer("etcd-working-dir", Layer::Default).is_some()
+}
+
+pub(super) fn init_file(flags: &Flags) -> Option<PathBuf> {
+    flags
+        .path("config-file")
+        .filter(|it| it.ends_with(INIT_FILE))
+}
+
 /// The file that remembers the data directory of a member from `init`. Its configuration names
 /// none, and works from every working directory.
 pub(super) fn note(flags: &Flags) -> Option<PathBuf> {
-    let file = flags.path("config-file")?;
-    (file.ends_with(INIT_FILE) && flags.in_layer("data-dir", Layer::File).is_none())
-        .then(|| file.with_file_name(format!("{INIT_FILE}.{}.data-dir", flags.text("name"))))
+    let file = init_file(flags).filter(|_| flags.in_layer("data-dir", Layer::File).is_none())?;
+    Some(file.with_file_name(format!("{INIT_FILE}.{}.data-dir", flags.text("name"))))
 }
 
 /// `--data-dir`, unless it is only the default of an image or a service unit.
@@ -196,7 +241,6 @@ pub(super) fn bypassed(flags: &Flags) -> Vec<Bypassed> {
             path,
             reason: "where etcd keeps it".to_owned(),
             is_deliberate: false,
-            is_in_volume,
             is_likely: is_in_volume,
         }
     }));

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt::Display;
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use super::document::{self, Node};
 use super::flags::{Layer, Setting};
@@ -73,8 +73,30 @@ pub(super) fn read_each(
 ) -> Result<Vec<Result<Setting, UsageError>>, UsageError> {
     let mut file = File { path, warnings };
     let root = file.parse()?;
+    settings_of(&mut file, &root)
+}
+
+/// The text of a configuration file, in any encoding that a member reads.
+pub fn read_text(path: &Path) -> io::Result<String> {
+    document::decode(&fs::read(path)?).map_err(io::Error::other)
+}
+
+/// The values that a member takes from this YAML text, by the flag's name. Paths stay as they are
+/// written, and invalid settings are left out.
+pub fn yaml_settings(text: &str) -> Result<BTreeMap<&'static str, String>, UsageError> {
+    let root = document::parse_yaml(text).map_err(UsageError::new)?;
+    let (path, warnings) = (Path::new("YAML"), &mut Warnings::default());
+    let settings = settings_of(&mut File { path, warnings }, &root)?;
+    let entry = |it: Setting| Some((it.flag.current_name(), it.value.into_string().ok()?));
+    Ok(settings.into_iter().flatten().filter_map(entry).collect())
+}
+
+fn settings_of(
+    file: &mut File<'_>,
+    root: &Node,
+) -> Result<Vec<Result<Setting, UsageError>>, UsageError> {
     let mut settings = Vec::new();
-    for (key, value) in file.keys(&root, "expected lines like `name: value`")? {
+    for (key, value) in file.keys(root, "expected lines like `name: value`")? {
         if key == DISCOVERY_SECTION {
             settings.extend(file.discovery_settings("", value)?.into_iter().map(Ok));
             continue;
@@ -107,8 +129,7 @@ impl File<'_> {
     }
 
     fn parse(&self) -> Result<Node, UsageError> {
-        let bytes = fs::read(self.path).map_err(|error| self.error(error))?;
-        let text = document::decode(&bytes).map_err(|error| self.error(error))?;
+        let text = read_text(self.path).map_err(|error| self.error(error))?;
         let mut lines = text.lines().map(str::trim);
         let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
         if let Some(line) = first.filter(|line| is_variable(line)) {

@@ -55,6 +55,7 @@ pub use command_line::mask_secrets;
 pub use compat::{Extended, Options};
 pub use data_dir::{Bypassed, holds_etcd_data, holds_member};
 pub use discovery::DiscoveryOptions;
+pub use file::{read_text, yaml_settings};
 pub use hash_check::HashCheckOptions;
 pub use help::{ETCD_3_5_VERSION, ETCD_VERSION, EtcdVersion, Program};
 pub use jwt_key::JwtKey;

@@ -124,6 +124,10 @@ pub struct Settings {
     pub bypassed: Vec<Bypassed>,
     /// The file that remembers the data directory of a member from `quoratectl init`.
     pub data_dir_note: Option<PathBuf>,
+    /// The configuration file, if it is named as in a folder from `quoratectl init`.
+    pub init_file: Option<PathBuf>,
+    /// Whether this is the container image, and `--listen-client-urls` is not set.
+    pub is_image_without_urls: bool,
     /// What to do with a data directory of etcd.
     pub etcd_data: EtcdData,
     /// Whether the server handles SIGHUP, unlike one that a program embeds.
@@ -295,7 +299,10 @@ impl Settings {
             tls_versions: tls::versions(flags)?,
             bypassed: data_dir::bypassed(flags),
             data_dir_note: data_dir::note(flags),
-            etcd_data: EtcdData::new(flags, warnings),
+            init_file: data_dir::init_file(flags),
+            is_image_without_urls: data_dir::is_image(flags)
+                && !flags.is_given("listen-client-urls"),
+            etcd_data: EtcdData::new(flags)?,
             handles_sighup: true,
             quota_bytes: match quota {
                 Some(0) => Some(memory::default_quota(client_memory_bytes as u64)),
@@ -309,7 +316,7 @@ impl Settings {
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),
             audit_log_file: flags.path("audit-log-file"),
-            wal_dir: flags.path("wal-dir"),
+            wal_dir: data_dir::wal_dir(flags),
             backup_log_bytes: flags.read("backup-log-bytes", values::bytes)?,
             leader_priority: flags.number("leader-priority", values::count, 0..=u16::MAX.into())?,
             logs: LogOptions::check(flags, warnings)?,
@@ -320,7 +327,7 @@ impl Settings {
             shared_settings: shared::settings(flags),
             sources: None,
             v3: V3Options::check(flags, warnings)?,
-            data_dir: data_dir::resolve(flags, &cluster.name),
+            data_dir: data_dir::resolve(flags),
             cluster,
             proxy: ProxyOptions::check(flags, warnings)?,
             listen,

@@ -222,7 +222,7 @@ const CLUSTERING: &[Flag] = &[
          cluster of etcd's members. etcd's files are not changed."),
     flag(Own, "etcd-working-dir", "DIR", "",
         "The working directory that etcd had, if it differs. Unless --data-dir is absolute, \
-         etcd's data is also looked for there."),
+         the data is kept there, as by etcd."),
     flag(Own, "cluster-format", "1|2|3|4|5", "5",
         "Highest cluster format to activate; v3 needs 3, and only a purge activates 4. A lower \
          one keeps a rollback to an earlier release possible."),

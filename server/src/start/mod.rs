@@ -3,7 +3,9 @@
 //! this. It blocks, and changes no file.
 
 pub(crate) mod dry_run;
+mod loopback;
 mod other_data;
+mod permit;
 pub(crate) mod resources;
 mod runtime_options;
 
@@ -13,7 +15,9 @@ use quorate_runtime::{DirectoryState, Inspection, StartError, is_formatted};
 
 use crate::config::{BootstrapMethod, Settings, UsageError};
 use crate::etcd_swap::{self, Found};
+pub(crate) use loopback::record_loopback;
 pub(crate) use other_data::note_data_dir;
+pub(crate) use permit::use_up_permit;
 pub(crate) use runtime_options::{extended_options, runtime_options};
 
 /// What is known before a start.
@@ -41,7 +45,7 @@ impl Plan {
         if !given.proxy.is_wanted {
             etcd = etcd_swap::inspect(given, DirectoryState::read(&given.data_dir)?.is_formatted)?;
         }
-        let (mut settings, mut warnings) = (given.clone(), std::mem::take(&mut etcd.warnings));
+        let (mut settings, warnings) = (given.clone(), std::mem::take(&mut etcd.warnings));
         // If `--data-dir` is etcd's, the member runs on a converted copy in a subdirectory.
         if let Some(converted) = etcd.data_dir() {
             settings.data_dir = converted;
@@ -54,6 +58,7 @@ impl Plan {
         facts.flags.lists_others |= cluster.way != BootstrapMethod::Listed;
         facts.flags.awaits_pods = cluster.statefulset.is_some();
         facts.etcd = etcd.facts.take();
+        facts.lacks_client_urls = loopback::lacks_client_urls(&settings);
         facts.directory.has_proxy_state = settings.proxy_members_path().exists();
         // etcd starts on the output of `etcdctl backup`, but ours must be restored first.
         let backup = given.data_dir.join(DIRECTORY_BACKUP);
@@ -63,7 +68,6 @@ impl Plan {
         let is_empty = matches!(facts.directory.stage, Stage::Empty | Stage::Bootstrapping);
         if is_empty && etcd.data_dir().is_none() && !settings.proxy.is_wanted {
             facts.other_data = other_data::find(&settings);
-            warnings.extend(other_data::outside_volume(&settings));
         }
         Ok(Self {
             settings,

@@ -5,12 +5,13 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf, absolute};
 
-use quorate_core::start::{OtherData, OtherKind};
+use quorate_core::start::{OtherData, OtherKind, Permit};
 use quorate_runtime::{ExtendedOptions, Inspection, Options, log_owners, member_in};
 use quorate_storage::layout::REPLACED;
 use quorate_util::files;
 use tracing::debug;
 
+use super::permit;
 use crate::config::{Bypassed, Settings, holds_etcd_data, holds_member};
 
 /// How many entries of the data directory's parent are searched.
@@ -42,22 +43,12 @@ pub(super) fn find(settings: &Settings) -> Vec<OtherData> {
 /// Several members may share `--wal-dir`, and one that joins anew may leave its old log there.
 fn log_owner(settings: &Settings) -> Option<PathBuf> {
     let cluster = &settings.cluster;
-    let owners = log_owners(settings.wal_dir.as_ref().filter(|_| cluster.may_format)?);
+    let may_bootstrap = cluster.may_format || permit::find(settings) == Permit::Granted;
+    let owners = log_owners(settings.wal_dir.as_ref().filter(|_| may_bootstrap)?);
     owners.into_iter().find(|path| {
         member_in(path)
             .is_some_and(|it| it.name == cluster.name && it.peer_urls == cluster.peer_urls)
     })
-}
-
-/// A warning for a new member whose data would not be on the volume that was meant for it.
-pub(super) fn outside_volume(settings: &Settings) -> Option<String> {
-    let in_volume = settings.bypassed.iter().find(|it| it.is_in_volume)?;
-    Some(format!(
-        "the data directory {} is outside the volume that etcd would use; to keep the data there, \
-         set --data-dir to {}",
-        settings.data_dir.display(),
-        in_volume.path.display()
-    ))
 }
 
 /// Notes the data directory beside the configuration file, if a start from another working

@@ -46,6 +46,7 @@ pub(crate) fn runtime_options(settings: &Settings) -> quorate_runtime::Options {
 pub(crate) fn extended_options(settings: &Settings) -> quorate_runtime::ExtendedOptions {
     let mut extended = quorate_runtime::ExtendedOptions::default();
     extended.join = !settings.cluster.may_format;
+    extended.permit = super::permit::find(settings);
     extended.force_new_cluster = settings.force_new_cluster;
     extended.forces_another_member = settings.forces_another_member;
     extended.replaces_cluster = settings.replaces_cluster;

@@ -7,7 +7,7 @@ from guest import TIMEOUT, URL, Guest, keys, manual, parse_arguments, put, selec
 from launcher import equal, eventually, request, run_cases
 
 LOAD, RUN = manual("installation", "Container image").splitlines()[:2]
-IMAGE = RUN.split()[-1]
+IMAGE = next(word for word in RUN.split() if word.startswith("localhost/"))
 
 
 def serve(guest, *options):

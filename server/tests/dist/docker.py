@@ -10,7 +10,7 @@ from launcher import equal, eventually, run_cases
 
 LOAD, RUN = manual("installation", "Docker").splitlines()
 UP, STATUS, DOWN = manual("installation", "Three members").splitlines()
-IMAGE = RUN.split()[-1]
+IMAGE = next(word for word in RUN.split() if word.startswith("localhost/"))
 COMPOSE = UP.partition(" up ")[0]
 # An emulated CPU runs three members too slowly for the default timeouts.
 SLOW = """\
@@ -21,9 +21,9 @@ SLOW = """\
 """
 
 
-def serve(guest):
+def serve(guest, run=RUN):
     """Starts a member, and returns its keys."""
-    guest.sh(RUN.replace("run", "run --detach --name member"))
+    guest.sh(run.replace("run", "run --detach --name member"))
     return eventually("the member", lambda: [keys()], TIMEOUT / 3)[0]
 
 
@@ -38,6 +38,15 @@ def the_volume_outlives_its_container(guest):
     guest.sh("docker exec member etcdctl --command-timeout 60s put kept kept")
     equal(stop(guest), 0)
     assert "kept" in serve(guest)
+    equal(stop(guest), 0)
+
+
+def a_volume_at_etcds_place_outlives_its_container(guest):
+    run = RUN.replace("quorate:/data", "etcd:/var/lib/etcd")
+    serve(guest, run)
+    put("in-etcds-volume")
+    equal(stop(guest), 0)
+    equal(serve(guest, run), {"in-etcds-volume"})
     equal(stop(guest), 0)
 
 
@@ -80,6 +89,7 @@ def three_members_survive_a_lost_leader_and_new_containers(guest):
 
 CASES = [
     the_volume_outlives_its_container,
+    a_volume_at_etcds_place_outlives_its_container,
     an_application_runs_its_tests,
     three_members_survive_a_lost_leader_and_new_containers,
 ]

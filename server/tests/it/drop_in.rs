@@ -141,6 +141,65 @@ fn an_image_with_its_own_data_refuses_to_ignore_a_restore_in_the_volume() {
     }
 }
 
+const IMAGE: [(&str, &str); 2] = [
+    ("QUORATE_DEFAULT_DATA_DIR", "data"),
+    ("QUORATE_DEFAULT_ETCD_WORKING_DIR", "volume"),
+];
+
+#[test]
+fn an_image_keeps_new_data_in_the_volume_that_etcd_would_use() {
+    for (flags, data) in [
+        (&[][..], "default.etcd"),
+        (&["--name=b"], "b.etcd"),
+        (&["--data-dir=relative", "--wal-dir=log"], "relative"),
+    ] {
+        let scratch = Scratch::new();
+        fs::create_dir(scratch.join("volume")).expect("created");
+        for _ in 0..2 {
+            assert_eq!(try_start(&scratch, flags, &IMAGE), Ok(()));
+            assert!(scratch.join("volume").join(data).join("identity").exists());
+            assert_eq!(fs::read_dir(scratch.join(".")).expect("listed").count(), 1);
+        }
+    }
+}
+
+#[test]
+fn an_image_prefers_its_own_member_and_refuses_other_data_in_two_places() {
+    let scratch = Scratch::new();
+    assert_eq!(try_start(&scratch, &[], &IMAGE), Ok(()));
+    fs::create_dir(scratch.join("volume")).expect("created");
+    assert_eq!(try_start(&scratch, &[], &IMAGE), Ok(()));
+    assert!(!scratch.join("volume/default.etcd").exists());
+
+    fs::remove_dir_all(scratch.join("data")).expect("removed");
+    for place in ["data", "volume/default.etcd"] {
+        copy(&testdata("etcd-v3/3.5"), scratch.join(place));
+    }
+    let error = try_start(&scratch, &["--import-etcd-data"], &IMAGE).expect_err("ambiguous");
+    assert_contains(&error, "both data and volume/default.etcd");
+}
+
+#[test]
+fn an_image_does_not_resume_on_loopback_unless_the_member_has_run_there() {
+    let scratch = Scratch::new();
+    let decision = || {
+        let mut command = Command::new(server_program());
+        command
+            .env_clear()
+            .envs(IMAGE)
+            .current_dir(scratch.join("."));
+        let output = command.arg("--dry-run").output().expect("quorate runs");
+        String::from_utf8(output.stdout).expect("text")
+    };
+    // The flags of a test name a client URL, as the image of 0.6.0 did.
+    assert_eq!(try_start(&scratch, &[], &IMAGE), Ok(()));
+    assert_contains(&decision(), "--listen-client-urls is not set");
+    fs::write(scratch.join("data/loopback-only"), "").expect("written");
+    assert_contains(&decision(), "decision: resume");
+    assert_eq!(try_start(&scratch, &[], &IMAGE), Ok(()));
+    assert_contains(&decision(), "decision: refuse");
+}
+
 #[test]
 fn quorates_data_in_etcds_default_directory_is_found() {
     let scratch = Scratch::new();

@@ -3,7 +3,7 @@
 
 use quorate_core::start::{
     Action, Address, Conversion, Decision, EtcdData, EtcdDirectory, Facts, Files, Force, Log, Need,
-    OtherData, OtherKind, Peer, PeerState, Replacement, Stage, decide,
+    OtherData, OtherKind, Peer, PeerState, Permit, Replacement, Stage, decide,
 };
 
 /// Cluster IDs.
@@ -75,6 +75,10 @@ fn first_start() -> Vec<Axis> {
             it.other_data = kinds.iter().map(found).collect();
         }),
         axis(BOTH, |it, to| it.flags.is_existing = to),
+        axis(
+            [Permit::Unneeded, Permit::Missing, Permit::Granted],
+            |it, to| it.flags.permit = to,
+        ),
         axis(BOTH, |it, to| it.flags.lists_others = to),
         axis(BOTH, |it, to| it.flags.bumps_revision = to),
         axis(BOTH, |it, to| it.flags.may_become_proxy = to),
@@ -189,9 +193,12 @@ fn check_all(axes: [Vec<Axis>; 3], check: Check) -> usize {
 fn check_new_member(facts: &Facts, decision: Decision) -> Option<&'static str> {
     let (flags, directory, action) = (&facts.flags, &facts.directory, decision.action());
     let is_restored = directory.stage == Stage::Restored;
+    let is_formed = |it: &Peer| !matches!(it.state, PeerState::Absent | PeerState::Starting);
+    let is_first_start = flags.permit == Permit::Granted
+        && (facts.peers.as_ref()).is_some_and(|it| !it.iter().any(is_formed));
     let needs_data = flags.replaces.is_some()
         || flags.bumps_revision
-        || flags.is_existing && directory.stage == Stage::Empty;
+        || flags.is_existing && directory.stage == Stage::Empty && !is_first_start;
     let has_evidence = !facts.other_data.is_empty() || is_restored;
     let has_current_data = facts
         .other_data
@@ -202,6 +209,8 @@ fn check_new_member(facts: &Facts, decision: Decision) -> Option<&'static str> {
         Some("an empty store")
     } else if action == Action::Join && (has_current_data || directory.stage != Stage::Empty) {
         Some("a join despite data")
+    } else if action == Action::Join && is_first_start && !has_evidence {
+        Some("a first start that waits forever")
     } else if action == Action::Restore && flags.force == Force::Here {
         Some("an ignored flag")
     } else if action == Action::Force && !(is_restored && flags.force == Force::Here) {
@@ -284,13 +293,26 @@ const INITIALIZED: [Stage; 2] = [Stage::Initialized, Stage::Forcing];
 #[test]
 fn every_start_of_a_new_member_keeps_the_promises() {
     let axes = [recovery_flags(), directory(&NEW), first_start()];
-    assert_eq!(check_all(axes, check_new_member), 10);
+    assert_eq!(check_all(axes, check_new_member), 11);
 }
 
 #[test]
 fn every_start_of_an_initialized_member_keeps_the_promises() {
     let axes = [recovery_flags(), directory(&INITIALIZED), past()];
     assert_eq!(check_all(axes, check_member), 17);
+}
+
+#[test]
+fn only_an_initialized_member_is_refused_for_lack_of_client_urls() {
+    let axes = [
+        recovery_flags(),
+        directory(&[&NEW[..], &INITIALIZED].concat()),
+        vec![axis(BOTH, |it, to| it.lacks_client_urls = to)],
+    ];
+    check_all(axes, |facts, decision| {
+        let is_due = facts.lacks_client_urls && INITIALIZED.contains(&facts.directory.stage);
+        (is_due != (decision == Decision::MissingClientUrls)).then_some("another decision")
+    });
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! restarts members between any two steps.
 
 use quorate_core::rng::Rng;
-use quorate_core::start::{Address, Decision, Facts, Files, Stage};
+use quorate_core::start::{Address, Decision, Facts, Files, Permit, Stage};
 
 use super::sites::{Disk, Fault, HOSTS, RecoveryFlags, SITE_SIZE, Sites};
 
@@ -18,7 +18,7 @@ struct Operator {
 
 impl Operator {
     fn run(seed: u64, hide: fn(&mut Facts)) -> Result<Vec<Decision>, Fault> {
-        let actions: [fn(&mut Self, usize) -> Outcome; 10] = [
+        let actions: [fn(&mut Self, usize) -> Outcome; 11] = [
             |it, host| it.sites.start(host),
             Self::lose_site,
             Self::toggle_link,
@@ -29,6 +29,7 @@ impl Operator {
             Self::move_replaced_data,
             Self::wipe_and_rejoin,
             Self::restore_site,
+            Self::lose_directory,
         ];
         let mut operator = Self {
             sites: Sites::new(hide),
@@ -130,6 +131,17 @@ impl Operator {
         Ok(())
     }
 
+    /// A member from `quoratectl init` loses its data, or its whole machine.
+    fn lose_directory(&mut self, index: usize) -> Outcome {
+        if self.flip() {
+            return self.sites.start_original_folder(index);
+        }
+        let host = &mut self.sites.hosts[index];
+        (host.is_existing, host.is_running) = (true, false);
+        (host.disk, host.has_old_disk) = (Disk::default(), false);
+        Ok(())
+    }
+
     fn restore_site(&mut self, host: usize) -> Outcome {
         let restored = Disk {
             stage: Stage::Restored,
@@ -195,6 +207,16 @@ fn the_model_finds_each_fault_once_its_fix_is_removed() {
             .replaces
             .take_if(|_| it.directory.stage == Stage::Empty);
     });
-    finds(Fault::TwoSurvivors, |it| it.peers = Some(Vec::new()));
+    finds(Fault::EmptyStore, |it| it.flags.permit = Permit::Granted);
+    finds(Fault::EmptyStore, |it| {
+        if it.flags.permit == Permit::Granted {
+            it.peers = Some(Vec::new());
+        }
+    });
+    finds(Fault::TwoSurvivors, |it| {
+        if it.flags.permit != Permit::Granted {
+            it.peers = Some(Vec::new());
+        }
+    });
     finds(Fault::RevisionFell, |it| it.directory.replacement = None);
 }

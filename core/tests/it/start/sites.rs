@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::start::{
     Action, Address, Decision, Facts, Files, Force, Log, OtherData, OtherKind, Peer, PeerState,
-    Replacement, Stage, decide,
+    Permit, Replacement, Stage, decide,
 };
 
 pub(super) const HOSTS: usize = 6;
@@ -44,6 +44,8 @@ pub(super) struct Host {
     pub(super) has_old_disk: bool,
     pub(super) flags: RecoveryFlags,
     pub(super) is_existing: bool,
+    /// Whether the folder has the unused permit of `quoratectl init`.
+    pub(super) has_permit: bool,
     pub(super) is_running: bool,
     /// Whether the operator has set the flags for a recovery that has not happened yet.
     pub(super) wants_recovery: bool,
@@ -172,6 +174,21 @@ impl Sites {
         Ok(())
     }
 
+    /// Starts a new machine in place of a member, from a copy of its original folder. That has an
+    /// unused permit, which must not count while the machine reaches another member.
+    pub(super) fn start_original_folder(&mut self, index: usize) -> Result<(), Fault> {
+        let host = Host {
+            is_existing: true,
+            has_permit: true,
+            ..Host::default()
+        };
+        let action = self.decide(self.facts(index, &host)).action();
+        if action != Action::Join && !self.reachable_peers(index).is_empty() {
+            return Err(Fault::EmptyStore);
+        }
+        Ok(())
+    }
+
     /// Stops each member that reaches the survivor which has replaced its cluster.
     pub(super) fn deliver_notices(&mut self) {
         for index in 0..HOSTS {
@@ -239,6 +256,10 @@ impl Sites {
             Force::Off
         };
         facts.flags.replaces = host.flags.replaces;
+        facts.flags.permit = match host.has_permit {
+            true => Permit::Granted,
+            false => Permit::Missing,
+        };
 
         let (directory, cluster) = (&mut facts.directory, self.clusters.get(&disk.cluster));
         (directory.stage, directory.cluster_id) = (disk.stage, disk.cluster);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use quorate_core::start::Permit;
 
 use super::authority::{self, Certificate, SERVER};
 use super::directory::Directory;
@@ -132,7 +133,7 @@ fn add_member(directory: &mut Directory, member: &Member, is_standby: bool) -> R
     settings.standby.remove(name);
     settings.standby.extend(is_standby.then(|| name.clone()));
     settings.write(directory)?;
-    let configuration = member.configuration(&members, "existing", &settings);
+    let configuration = member.configuration(&members, &settings);
     directory.write(&format!("{name}/{CONFIGURATION}"), configuration)?;
     let (flag, afterwards) = if is_standby {
         (
@@ -224,6 +225,7 @@ pub(super) fn update(
         set_metrics_port(directory, port)?;
         text += " Each member opens the metrics port at its next start.";
     }
+    text += &forbid_bootstrap(directory)?;
     settings.apply(flags);
     settings.write(directory)?;
     let mut report = finish(directory, Purpose::Update, text)?;
@@ -231,6 +233,30 @@ pub(super) fn update(
         report.text += " Nothing has changed.";
     }
     Ok(report)
+}
+
+/// Releases up to 0.6.0 wrote `new`, with which members that lose their data form an empty cluster.
+/// Returns a notice if a file has changed.
+fn forbid_bootstrap(directory: &mut Directory) -> Result<String> {
+    const STATE: &str = "initial-cluster-state";
+    let ((folders, _), mut notice) = (Folder::read_all(directory)?, String::new());
+    for folder in folders {
+        let Some(mut yaml) = folder.configuration.map(|it| it.yaml) else {
+            continue;
+        };
+        if yaml.get(STATE) == Some("existing") || yaml.uses_discovery() {
+            continue;
+        }
+        let file = format!("{}/{CONFIGURATION}", folder.name);
+        (yaml.set(STATE, "existing")).map_err(|problem| directory.error(&file, problem))?;
+        directory.write(&file, yaml.text)?;
+        notice = format!(
+            "\nMembers without data no longer form a new cluster. Only if this one has never run, \
+             create the empty file {} in each member's folder.",
+            Permit::FILE
+        );
+    }
+    Ok(notice)
 }
 
 /// The port opens on the address at which the member already listens for its peers.
@@ -292,7 +318,7 @@ fn revoke(directory: &mut Directory, names: &[String]) -> Result<Report> {
          new files.\nCopy a folder with new keys first. A member of 0.5.0 or earlier also needs a \
          restart."
     );
-    finish(directory, Purpose::Trust, text)
+    finish(directory, Purpose::Revoke, text)
 }
 
 /// The certificates that an argument of `revoke` stands for.

@@ -6,7 +6,7 @@
 //! | `ca/1.retired` | One that is no longer trusted |
 //! | `ca/issued/NAME`, `ca/revoked` | Copies of the certificates; see [`super::issued`] |
 //! | `ca/settings.yaml` | The options of `init` and `cert update` |
-//! | A member's name | `quorate.yaml`, `server.*`, `peer.*` and the certificates of both CAs |
+//! | A member's name | `quorate.yaml`, `server.*`, `peer.*`, both CAs' certificates, `first-start` |
 //! | A client's name | `env`, `client.*` and the certificates of the client CA |
 //!
 //! A command collects its changes in memory, so that an error changes nothing. Each file then
@@ -19,6 +19,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as 
 use std::path::{Path, PathBuf};
 
 use super::authority::{self, CLIENT_CA, Certificate, PEER_CA};
+use super::folders::CONFIGURATION;
 use crate::atomic_file::{AtomicFile, in_file};
 use crate::error::{Error, Result};
 
@@ -67,7 +68,12 @@ impl Directory {
         if let Some((_, text)) = self.changes.iter().find(|(it, _)| it == file) {
             return Ok(Some(text.clone()));
         }
-        match fs::read_to_string(self.path.join(file)) {
+        let path = self.path.join(file);
+        let text = match path.ends_with(CONFIGURATION) {
+            true => quorate_config::read_text(&path),
+            false => fs::read_to_string(&path),
+        };
+        match text {
             Ok(text) => Ok(Some(text)),
             Err(error) if is_missing(error.kind()) => Ok(None),
             Err(error) => Err(self.error(file, error)),
@@ -107,6 +113,11 @@ impl Directory {
             self.changes.push((file.to_owned(), text));
         }
         Ok(())
+    }
+
+    /// Whether the planned files include one that replaces this file.
+    pub(super) fn will_replace(&self, file: &str) -> bool {
+        self.changes.iter().any(|(it, _)| it == file) && self.path.join(file).exists()
     }
 
     /// Writes the planned files, and returns the names of those outside `ca`.

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use clap::Args;
+use quorate_core::start::Permit;
 
 use super::cert;
 use super::directory::{AUTHORITIES, Directory};
@@ -16,6 +17,8 @@ use crate::atomic_file::in_file;
 use crate::doubts;
 use crate::error::Result;
 use crate::options::Options;
+
+const PERMIT_TEXT: &str = "This file lets the member form a new, empty cluster, once.\n";
 
 #[derive(Args)]
 pub(crate) struct Init {
@@ -64,7 +67,9 @@ impl Init {
         cert::add_client_key(&mut directory, ROOT)?;
         let mut text = "Copy each member's folder to its host, and open these ports:\n".to_owned();
         for member in &self.members {
-            let configuration = member.configuration(&self.members, "new", &settings);
+            let permit = format!("{}/{}", member.name, Permit::FILE);
+            directory.write(&permit, PERMIT_TEXT.to_owned())?;
+            let configuration = member.configuration(&self.members, &settings);
             directory.write(&format!("{}/{CONFIGURATION}", member.name), configuration)?;
             text += &placement(&directory, member, &settings);
         }
@@ -108,7 +113,9 @@ impl Init {
             let first_files: &[_] = match folder.as_str() {
                 AUTHORITIES => &["1", "settings.yaml"],
                 ROOT => &["client.key", "env"],
-                _ if self.members.iter().any(|it| it.name == folder) => &[CONFIGURATION],
+                _ if self.members.iter().any(|it| it.name == folder) => {
+                    &[Permit::FILE, CONFIGURATION]
+                }
                 _ => return Ok(false),
             };
             if !directory

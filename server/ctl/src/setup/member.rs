@@ -70,7 +70,7 @@ impl Member {
         let url = |flag: &str| file.urls(flag).ok()?.into_iter().next();
         let peer = url("initial-advertise-peer-urls")?;
         Some(Self {
-            name: file.get("name").as_str()?.to_owned(),
+            name: file.get("name")?.to_owned(),
             host: peer.host()?.to_owned(),
             client_port: url("advertise-client-urls")?.port_or_known_default()?,
             peer_port: peer.port_or_known_default()?,
@@ -137,9 +137,9 @@ impl Member {
         self.host == Host::Domain("localhost") || self.address().is_some_and(|it| it.is_loopback())
     }
 
-    /// It names no data directory, so that a service's default applies. `state` is the value of
-    /// `--initial-cluster-state`.
-    pub(super) fn configuration(&self, all: &[Self], state: &str, settings: &Settings) -> String {
+    /// It names no data directory, so that a service's default applies. Its state is `existing`,
+    /// so that the member bootstraps only with a [permit](quorate_core::start::Permit).
+    pub(super) fn configuration(&self, all: &[Self], settings: &Settings) -> String {
         // On its own machine, a host name often resolves to loopback.
         let has_name = self.address().is_none() && !self.is_on_loopback();
         let listen = match settings.listen_all || has_name || self.may_be_behind_nat() {
@@ -166,7 +166,7 @@ advertise-client-urls: {client_url}
 listen-peer-urls: https://{listen}:{peer_port}
 initial-advertise-peer-urls: {peer_url}
 initial-cluster: {members}
-initial-cluster-state: {state}
+initial-cluster-state: existing
 {metrics}client-transport-security:
   cert-file: server.crt
   key-file: server.key
@@ -253,8 +253,7 @@ mod tests {
         ] {
             let member: Member = text.parse().expect(text);
             assert_eq!(member.peer_url(), peer_url);
-            let file =
-                member.configuration(std::slice::from_ref(&member), "new", &Settings::default());
+            let file = member.configuration(std::slice::from_ref(&member), &Settings::default());
             let file = Yaml::parse(file).expect(text);
             assert_eq!(Member::from_configuration(&file), Some(member));
         }

@@ -20,6 +20,7 @@ Start it in that folder:
 Or, with the packaged unit. If it has run by hand, stop it; the first line then moves its data:
   test ! -d *.quorate || sudo mv -T *.quorate /var/lib/quorate &&
     sudo install -D -g quorate -m 640 -t /etc/quorate *.cr[lt] *.key quorate.yaml*
+  sudo mkdir -p /var/lib/quorate; test ! -e first-start || sudo mv first-start /var/lib/quorate
   echo QUORATE_CONFIG_FILE=/etc/quorate/quorate.yaml | sudo tee -a /etc/default/quorate
   sudo systemctl enable --now --no-block quorate";
 

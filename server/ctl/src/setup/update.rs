@@ -11,6 +11,7 @@ use super::folders::{CONFIGURATION, Folder, LOOPBACK};
 use super::issued::{self, Record};
 use super::lists::Lists;
 use super::settings::Settings;
+use super::tls_paths::TlsPaths;
 use crate::doubts;
 use crate::error::{Error, Result};
 
@@ -24,8 +25,10 @@ pub(super) enum Purpose<'a> {
     Add(&'a str),
     /// Renew the certificates of these folders, with the newest CAs.
     Renew(&'a [String]),
-    /// Distribute CAs or revocation lists.
+    /// Distribute CAs.
     Trust,
+    /// Distribute revocation lists. Fail if a member would not read them.
+    Revoke,
 }
 
 pub(super) struct Update<'a> {
@@ -66,6 +69,7 @@ impl<'a> Update<'a> {
                 update.bundle(folder, role)?;
                 update.revocations(folder, role)?;
             }
+            TlsPaths::of(update.directory, folder).map_or(Ok(()), |it| it.check_changes())?;
         }
         if purpose == Purpose::Update && !update.problems.is_empty() {
             return Err(update.problems.remove(0));
@@ -87,7 +91,7 @@ impl<'a> Update<'a> {
         let lists = Lists::new(folders, standby)?;
         let may_change = |folder: &Folder| match self.purpose {
             Purpose::Add(name) => folder.name == name || is_complete && lists.has_stale_entry,
-            Purpose::Update | Purpose::Renew(_) | Purpose::Trust => is_complete,
+            Purpose::Update | Purpose::Renew(_) | Purpose::Trust | Purpose::Revoke => is_complete,
         };
         // The clients come first, because the members' old lists identify an unedited `env`.
         for folder in folders.iter().filter(|it| it.roles.contains(&CLIENT)) {
@@ -252,29 +256,28 @@ impl<'a> Update<'a> {
         let lists = issued::revocation_lists(self.directory, role.authority, &self.revoked)?;
         self.directory
             .write(&format!("{}/{name}", folder.name), lists)?;
-        let Some(yaml) = folder.configuration.as_mut().map(|it| &mut it.yaml) else {
+        let flag = if role == PEER {
+            "peer-crl-file"
+        } else {
+            "client-crl-file"
+        };
+        let authority = format!("{}.crt", role.authority);
+        let paths = TlsPaths::of(self.directory, folder);
+        if let Some(Err(error)) = paths.map(|it| it.check_list(flag, &name, &authority)) {
+            if self.purpose == Purpose::Revoke {
+                return Err(error);
+            }
+            self.problems.push(error);
+            return Ok(());
+        }
+        let yaml = folder.configuration.as_mut().map(|it| &mut it.yaml);
+        let Some(yaml) = yaml.filter(|it| it.get(flag).is_none()) else {
             return Ok(());
         };
-        let side = if role == PEER { "peer" } else { "client" };
-        let (key, file) = (
-            format!("{side}-crl-file"),
-            format!("{}/{CONFIGURATION}", folder.name),
-        );
-        let section = yaml.get(&format!("{side}-transport-security"));
-        let values = [yaml.get(&key), &section[&key], &section["crl-file"]];
-        match values
-            .iter()
-            .find_map(|it| it.as_str().filter(|it| !it.is_empty()))
-        {
-            Some(path) if path.ends_with(&name) => {}
-            Some(path) => doubts::warn([format!(
-                "{file} names the revocation list {path}; append {name} to it, or the revoked \
-                 certificates keep working"
-            )]),
-            None => match yaml.set(&key, &name) {
-                Ok(()) => self.directory.write(&file, yaml.text.clone())?,
-                Err(problem) => self.problems.push(self.directory.error(&file, problem)),
-            },
+        let file = format!("{}/{CONFIGURATION}", folder.name);
+        match yaml.set(flag, &name) {
+            Ok(()) => self.directory.write(&file, yaml.text.clone())?,
+            Err(problem) => self.problems.push(self.directory.error(&file, problem)),
         }
         Ok(())
     }

@@ -1,34 +1,34 @@
-//! Reads and edits a member's `quorate.yaml`. An edit changes the lines of one key, because writing
-//! the parsed document would lose the operator's comments and layout.
+//! Reads a member's `quorate.yaml` with the server's parser, and edits it. An edit changes the
+//! lines of one key, because writing the parsed document would lose the operator's comments.
 
-use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
 use url::Url;
 
 pub(super) struct Yaml {
     pub(super) text: String,
-    keys: Map<String, Value>,
+    /// The values by the flag's name, also if the key is in a section.
+    settings: BTreeMap<&'static str, String>,
 }
 
 impl Yaml {
     pub(super) fn parse(text: String) -> Result<Self, String> {
-        let keys = serde_norway::from_str(&text).map_err(|error| error.to_string())?;
-        Ok(Self { text, keys })
+        let settings = quorate_config::yaml_settings(&text).map_err(|error| error.to_string())?;
+        Ok(Self { text, settings })
     }
 
-    pub(super) fn get(&self, key: &str) -> &Value {
-        self.keys.get(key).unwrap_or(&Value::Null)
+    pub(super) fn get(&self, flag: &str) -> Option<&str> {
+        self.settings.get(flag).map(String::as_str)
+    }
+
+    pub(super) fn uses_discovery(&self) -> bool {
+        let mut methods = ["discovery", "discovery-srv", "discovery-endpoints"].into_iter();
+        methods.any(|it| self.get(it).is_some())
     }
 
     /// The items of a sequence, or of a text with commas.
-    pub(super) fn list(&self, key: &str) -> Vec<&str> {
-        let value = self.get(key);
-        let values = value
-            .as_array()
-            .map_or(std::slice::from_ref(value), |it| it);
-        let items = values
-            .iter()
-            .filter_map(Value::as_str)
-            .flat_map(|it| it.split(','));
+    pub(super) fn list(&self, flag: &str) -> Vec<&str> {
+        let items = self.get(flag).unwrap_or_default().split(',');
         items.map(str::trim).filter(|it| !it.is_empty()).collect()
     }
 
@@ -45,14 +45,15 @@ impl Yaml {
     }
 
     /// Sets a top-level key. Of several equal keys, the server uses the last.
-    pub(super) fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
-        if self.get(key) == value {
+    pub(super) fn set(&mut self, key: &'static str, value: &str) -> Result<(), String> {
+        if self.get(key) == Some(value) {
             return Ok(());
         }
         let mut lines = Vec::from_iter(self.text.lines());
-        let found = lines
-            .iter()
-            .rposition(|it| it.starts_with(&format!("{key}:")));
+        let found = lines.iter().rposition(|line| {
+            let name = line.split_once(':').unwrap_or_default().0.trim_end();
+            name.trim_matches(['"', '\'']).eq_ignore_ascii_case(key)
+        });
         let range = found.map_or(lines.len()..lines.len(), |start| {
             let rest = lines[start + 1..].iter();
             start
@@ -65,21 +66,29 @@ impl Yaml {
         let comment = found.and_then(|it| Some(&lines[it][lines[it].find(" #")?..]));
         let line = format!("{key}: {value}{}", comment.unwrap_or_default());
         lines.splice(range, [&*line]);
-        let mut expected = self.keys.clone();
-        expected.insert(key.to_owned(), value.into());
-        let edited = Self::parse(lines.join("\n") + "\n").ok();
-        let edited = edited.filter(|it| it.keys == expected);
+        let mut expected = self.settings.clone();
+        expected.insert(key, value.to_owned());
+        let edited = Self::parse(lines.join(self.line_end()) + self.line_end()).ok();
+        let edited = edited.filter(|it| it.settings == expected);
         *self = edited.ok_or_else(|| format!("cannot edit this layout; set `{key}: {value}`"))?;
         Ok(())
     }
 
     /// Adds or removes a line that is a comment.
     pub(super) fn set_comment(&mut self, comment: &str, is_wanted: bool) {
-        let line = format!("{comment}\n");
+        let line = format!("{comment}{}", self.line_end());
         if !is_wanted {
             self.text = self.text.replace(&line, "");
         } else if !self.text.contains(comment) {
             self.text.insert_str(0, &line);
+        }
+    }
+
+    fn line_end(&self) -> &'static str {
+        if self.text.contains("\r\n") {
+            "\r\n"
+        } else {
+            "\n"
         }
     }
 }
@@ -92,18 +101,24 @@ mod tests {
     fn an_edit_keeps_all_other_text_or_fails() {
         for (before, after) in [
             (
-                "# a\nk: old # b\n\nz: 1\n",
-                Some("# a\nk: new # b\n\nz: 1\n"),
+                "# a\nname: old # b\n\ncors: x\n",
+                Some("# a\nname: new # b\n\ncors: x\n"),
             ),
-            ("k:\n- x\n- y\nz:\n  k: 1\n", Some("k: new\nz:\n  k: 1\n")),
-            ("k: >-\n  x,\n  y\nk-2: 1", Some("k: new\nk-2: 1\n")),
-            ("k: x\nk: y\n", Some("k: x\nk: new\n")),
-            ("z: 1", Some("z: 1\nk: new\n")),
-            ("k: &anchor x\nz: *anchor\n", None),
-            ("{k: x}", None),
+            (
+                "name:\n- x\n- y\nsocket-options:\n  reuse-port: true\n",
+                Some("name: new\nsocket-options:\n  reuse-port: true\n"),
+            ),
+            ("name: >-\n  x,\n  y\ncors: x", Some("name: new\ncors: x\n")),
+            (
+                "\"NAME\" : x\r\ncors: x\r\n",
+                Some("name: new\r\ncors: x\r\n"),
+            ),
+            ("cors: x", Some("cors: x\nname: new\n")),
+            ("name: &anchor x\ncors: *anchor\n", None),
+            ("{name: x}", None),
         ] {
             let mut yaml = Yaml::parse(before.to_owned()).expect(before);
-            assert_eq!(yaml.set("k", "new").is_ok(), after.is_some(), "{before}");
+            assert_eq!(yaml.set("name", "new").is_ok(), after.is_some(), "{before}");
             assert_eq!(yaml.text, after.unwrap_or(before));
         }
     }

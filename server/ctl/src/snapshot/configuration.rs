@@ -30,8 +30,8 @@ pub(super) struct Configuration {
 impl Configuration {
     /// `has_data_dir` is whether the command names the directory itself.
     pub(super) fn read(file: &Path, has_data_dir: bool) -> Result<Self> {
-        let text = fs::read(file).map_err(in_file(file))?;
-        if String::from_utf8_lossy(&text).contains(STANDBY_COMMENT) {
+        let text = config::read_text(file).map_err(in_file(file))?;
+        if text.contains(STANDBY_COMMENT) {
             return Err(in_file(file)(
                 "this member is a standby. Restore the voters, and then add it again; or make it a \
                  voter with `quoratectl cert update --standby`, and copy the folders",

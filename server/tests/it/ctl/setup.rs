@@ -30,7 +30,7 @@ async fn keys_are_private_and_no_command_overwrites_one() {
         let mode = root.join(name).metadata().expect(name).permissions().mode();
         assert_eq!(mode & 0o077, 0, "{name}");
     }
-    assert_eq!(fs::read_dir(root.join("a")).expect("a folder").count(), 7);
+    assert_eq!(fs::read_dir(root.join("a")).expect("a folder").count(), 8);
 
     ctl.ok(&format!("cert new-ca {directory}")).await;
     for (line, error) in [

@@ -92,7 +92,7 @@ fn certificates_follow_the_configuration_and_the_options() {
              rm b/*.crt c/peer.key root/*; ctl cert {command} ."
         ));
         assert!(directory.covers("a/server.crt", &format!("{command}.test")));
-        assert_eq!(directory.sh("ls b/* c/* root/* | wc -l"), "18\n");
+        assert_eq!(directory.sh("ls b/* c/* root/* | wc -l"), "20\n");
         let key = directory.pem("c/peer.key");
         assert!(directory.pem("c/peer.crt").with_key(&key).is_ok());
         directory.changes_nothing("ctl cert update .", "Nothing has changed");
@@ -255,6 +255,78 @@ fn no_command_claims_to_have_handled_a_certificate_from_another_ca() {
     );
     directory.changes_nothing("! ctl cert revoke . a", "revoke it there");
     directory.prints("ctl cert renew .", "was from another CA");
+}
+
+#[test]
+fn a_command_fails_if_a_member_would_not_read_its_files() {
+    for (edit, command, setting) in [
+        (
+            "$a client-crl-file: own.crl",
+            "revoke . root",
+            "client-crl-file",
+        ),
+        (
+            "$a Client-CRL-File: my-client-ca.revoked.crl",
+            "revoke . root",
+            "client-crl-file",
+        ),
+        (
+            "$a\\  crl-file: /pki/peer-ca.revoked.crl",
+            "revoke . a",
+            "peer-crl-file",
+        ),
+        (
+            "s,client-ca.crt,/pki/ca.crt,",
+            "revoke . root",
+            "trusted-ca-file",
+        ),
+        ("s,peer.key,/pki/peer.key,", "revoke . b", "peer-key-file"),
+        ("s,server.crt,/pki/server.crt,", "renew .", "cert-file"),
+        (
+            "s,server.crt,own.crt,",
+            "update . --hosts lb.test",
+            "cert-file",
+        ),
+    ] {
+        let directory = Directory::after(&format!("{INIT}; sed -i '{edit}' b/quorate.yaml"));
+        directory.sh("ctl cert update .; ctl cert add . app");
+        let problem = format!("b/quorate.yaml: {setting} names");
+        directory.changes_nothing(&format!("! ctl cert {command}"), &problem);
+    }
+    let edit = "sed -i s,peer-ca.crt,/pki/ca.crt, b/quorate.yaml";
+    Directory::after(&format!("{INIT}; {edit}")).prints("! ctl cert new-ca .", "/pki/ca.crt");
+}
+
+#[test]
+fn a_configuration_may_name_the_place_where_its_folder_is_installed() {
+    let directory = Directory::after(INIT);
+    directory.sh("sed -i 's,-file: ,&/opt/quorate/,' a/quorate.yaml
+         sed -i 's,cert-file: ,&/etc/quorate/,' b/quorate.yaml
+         for step in new-ca renew drop-old-ca; do ctl cert $step .; done");
+    directory.prints("ctl cert revoke . a b", "Revoked");
+}
+
+#[test]
+fn a_configuration_is_read_however_it_was_saved() {
+    for convert in [
+        "sed 's/^initial-cluster:/Initial-Cluster:/; s/^name:/NAME:/'",
+        "sed '1s/^/\\xef\\xbb\\xbf/; s/$/\\r/'",
+        "iconv -t UTF-16",
+    ] {
+        let directory = Directory::after(INIT);
+        directory.sh(&format!(
+            "{convert} a/quorate.yaml >.new; mv .new a/quorate.yaml"
+        ));
+        directory.changes_nothing("ctl cert update .", "Nothing has changed");
+        directory.sh(
+            "sed -i '/^initial-cluster:/!s/10.0.0.3/10.0.0.9/' c/quorate.yaml
+             ctl cert update . --standby a",
+        );
+        assert!(directory.has("a/quorate.yaml", "c=https://10.0.0.9"));
+        assert!(!directory.has("a/quorate.yaml", "10.0.0.3"));
+        directory.sh("ctl cert update . --standby ''");
+        assert!(!directory.has("a/quorate.yaml", "standby"));
+    }
 }
 
 #[test]

@@ -38,6 +38,7 @@ fn a_linked_configuration_and_a_moved_log_lead_to_the_data() {
     folders.start("a", "--wal-dir log");
     folders.expect_data("a");
     folders.kill("a");
+    folders.shell("mv a/first-start.used a/first-start");
     folders.refuses(
         'a',
         "--data-dir wrong --wal-dir log",
@@ -77,7 +78,7 @@ fn data_in_an_earlier_working_directory_is_remembered_until_it_is_wiped() {
     folders.wait_for_health("a");
     folders.kill("a");
     folders.refuses('a', "", "root/a.quorate holds quorate data");
-    folders.shell("rm -r root/a.quorate");
+    folders.shell("rm -r root/a.quorate; mv a/first-start.used a/first-start");
     folders.start("a", "--force-new-cluster");
     folders.wait_for_health("a");
 }
@@ -86,6 +87,7 @@ fn data_in_an_earlier_working_directory_is_remembered_until_it_is_wiped() {
 fn a_member_that_its_cluster_refuses_is_told_to_look_for_its_data_and_leaves_no_files() {
     let mut folders = Folders::with_data("abc");
     folders.kill("c");
+    folders.edit("c", "state: existing", "state: new");
     folders.refuses('c', "--data-dir wrong --wal-dir log", "check --data-dir");
     assert!(!folders.path("c/wrong").exists());
 }
@@ -97,16 +99,13 @@ fn a_dry_run_prints_the_decision_and_changes_nothing() {
     folders.ok("a", "snapshot restore backup --data-dir a/restored");
     assert!(dry_run(&mut folders.command('a', ""), "resume").contains("a restart would"));
     folders.kill("ab");
+    folders.shell("mkdir a/permitted; touch a/permitted/first-start");
     let before = files(&folders.path(""));
     for (flags, decision, directory) in [
         ("--name renamed --data-dir a.quorate", "resume", "a.quorate"),
         ("--force-new-cluster", "force", "a.quorate"),
-        ("--data-dir new", "bootstrap", "new"),
-        (
-            "--data-dir new --initial-cluster-state existing",
-            "join",
-            "new",
-        ),
+        ("--data-dir permitted", "bootstrap", "permitted"),
+        ("--data-dir new", "join", "new"),
         ("--data-dir new --proxy on", "proxy", "new"),
         ("--data-dir restored", "restore", "restored"),
         ("--key-file missing", "refuse", "a.quorate"),

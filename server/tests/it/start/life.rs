@@ -32,7 +32,6 @@ fn a_restore_follows_the_configuration_and_overwrites_no_data() {
     assert!(refusal(&folders, 'a').contains("never overwrites"));
 
     folders.shell("rm -r */*.quorate");
-    folders.edit("abc", "state: new", "state: existing");
     folders.ok("a", "cert update . --standby c");
     assert!(refusal(&folders, 'c').contains("is a standby"));
     for name in ['a', 'b'] {

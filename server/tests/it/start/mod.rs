@@ -3,6 +3,7 @@
 mod addresses;
 mod directories;
 mod environment;
+mod first_start;
 mod folders;
 mod life;
 mod recoveries;

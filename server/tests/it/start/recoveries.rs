@@ -73,6 +73,7 @@ fn a_replaced_member_does_not_bootstrap_once_its_data_is_moved_away() {
     folders.edit("b", &format!("a=https://{},", folders.peers[&'a']), "");
     folders.start("a", &folders.emergency_flags("a"));
     folders.wait_for_failure("b");
+    folders.edit("b", "state: existing", "state: new");
     for step in [
         "mv b/b.quorate b/b.old",
         "mkdir b/old; mv b/b.old b/old/b.quorate",
@@ -81,6 +82,7 @@ fn a_replaced_member_does_not_bootstrap_once_its_data_is_moved_away() {
         folders.refuses('b', "", "whose cluster was replaced");
     }
     folders.expect_data("a");
+    folders.edit("b", "state: new", "state: existing");
     folders.edit("b", "b=", &format!("a=https://{},b=", folders.peers[&'a']));
     folders.rejoin('b', "a", "");
 }
