@@ -23,6 +23,7 @@ from launcher import (
 )
 
 BYTES_MAX = 30_000_000
+LISTEN_EVERYWHERE = "--listen-client-urls=http://0.0.0.0:2379"
 
 
 def is_healthy(address):
@@ -80,6 +81,19 @@ def image_runs_the_named_program(artifacts):
     check_etcd_names(command, "/data", image.server.parent, image.server.parent, status_columns=10)
 
 
+def image_serves_other_hosts_only_if_told(artifacts):
+    image = Image(artifacts)
+    container = Container(Host(), image.rootfs, image.environment, {"/data": new_directory()})
+    start, address = container.command(*image.entrypoint), container.host.address
+    for _ in range(2):
+        with Process(*start) as member:
+            member.expect("serving clients")
+            run("curl", "--silent", f"http://{address}:2379/health", succeeds=False)
+    with Process(*container.command(*image.entrypoint, LISTEN_EVERYWHERE)) as member:
+        member.until("the member", lambda: is_healthy(address))
+    assert "--listen-client-urls is not set" in run(*start, succeeds=False).stderr
+
+
 def tarball_needs_only_glibc(artifacts):
     rootfs = new_directory()
     rootfs.chmod(0o755)
@@ -99,7 +113,7 @@ def tarball_needs_only_glibc(artifacts):
         data, environment = service_directory(), {"PATH": "/usr/local/bin"}
         containers.append(Container(host, rootfs, environment, {"/data": data}, "65534:65534"))
         flags = member_flags(name, "/data", f"http://{name}.test:2379", peers)
-        flags += ["--listen-client-urls=http://0.0.0.0:2379"]
+        flags += [LISTEN_EVERYWHERE]
         flags += ["--listen-peer-urls=http://0.0.0.0:2380"]
         members.append(Process(*containers[-1].command("quorate", *flags)))
     with members[0], members[1], members[2]:
@@ -145,6 +159,17 @@ def debian_package_keeps_data(artifacts):
     defaults.write_text("QUORATE_NAME=edited\n")
     assert "try-restart quorate.service" in dpkg("--install", "/run/quorate.deb")
     equal(defaults.read_text(), "QUORATE_NAME=edited\n")
+
+    # A refusal fails the installation, and restarts nothing.
+    check = root / "usr/lib/quorate/check"
+    run("chroot", root, "dpkg", "--no-triggers", "--unpack", "/run/quorate.deb")
+    check.rename(check.with_name("real"))
+    check.symlink_to("/bin/false")
+    (root / "run/calls").write_text("")
+    run("chroot", root, "dpkg", "--no-triggers", "--configure", "quorate", succeeds=False)
+    equal((root / "run/calls").read_text(), "daemon-reload\n")
+    check.with_name("real").rename(check)
+    assert "try-restart quorate.service" in dpkg("--configure", "quorate")
     assert "stop quorate.service" in dpkg("--purge", "quorate")
     for path in "usr/bin/quorate", "etc/default/quorate", "lib/systemd/system/quorate.service":
         assert not (root / path).exists(), path
@@ -155,7 +180,8 @@ def debian_package_keeps_data(artifacts):
 def service(image, data, directory=""):
     """Like the unit, runs a member without privileges or /proc/meminfo. Yields its URL."""
     container = Container(Host(), image.rootfs, image.environment, {"/data": data}, "65534:65534")
-    command = container.command("quorate", f"--data-dir=/data/{directory}", proc="subset=pid")
+    flags = f"--data-dir=/data/{directory}", LISTEN_EVERYWHERE
+    command = container.command("quorate", *flags, proc="subset=pid")
     with Process(*command) as member:
         member.until("the member", lambda: is_healthy(container.host.address))
         yield f"http://{container.host.address}:2379"
@@ -202,6 +228,7 @@ def main():
         checksums_cover_all_artifacts,
         packages_have_etcds_programs,
         image_runs_the_named_program,
+        image_serves_other_hosts_only_if_told,
         tarball_needs_only_glibc,
         debian_package_keeps_data,
         service_finds_the_memory_size,

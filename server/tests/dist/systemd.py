@@ -234,6 +234,26 @@ def upgrade_the_package_and_go_back(machine):
     machine.check("before-the-upgrade", "after-the-upgrade")
 
 
+def a_refused_setting_fails_the_upgrade(machine):
+    machine.reset("new")
+    machine.sh("systemctl start quorate")
+    machine.start_backup("/var/lib/quorate-backup")
+    machine.check_backup("/var/lib/quorate-backup", "before-the-check")
+    processes = "systemctl show -P MainPID quorate quorate-backup"
+    for file, name in [
+        ("quorate", "QUORATE_ELECTION_TIMEOUT"),
+        ("quorate-backup", "QUORATECTL_BACKUP_RETENTION"),
+    ]:
+        before = machine.sh(processes)
+        machine.sh(f"echo {name}=never >>/etc/default/{file}")
+        output = machine.sh("dpkg --force-confold --install new/*.deb 2>&1", succeeds=False)
+        assert "never" in output, output
+        equal(machine.sh(processes), before)
+        machine.sh(f"sed -i /=never/d /etc/default/{file}; dpkg --configure quorate")
+        assert machine.sh(processes) != before
+    machine.check("before-the-check")
+
+
 def upgrade_the_tarball(machine):
     def install():
         machine.follow("installation", "Tarball")
@@ -296,6 +316,7 @@ CASES = [
     swap_from_etcd_server,
     data_in_etcds_directory_is_reported,
     upgrade_the_package_and_go_back,
+    a_refused_setting_fails_the_upgrade,
     upgrade_the_tarball,
     the_unit_alone,
 ]

@@ -33,6 +33,10 @@ def create(servers):
     for release, server in servers.items():
         # The services' users may not be able to reach the originals.
         run("install", "-D", "-t", f"/run/{release}", server, f"{server}ctl")
+        Path(f"/run/{release}/usr").mkdir()
+        Path(f"/run/{release}/usr/bin").symlink_to(f"/run/{release}")
+    run("install", "-D", "-t", "/run/new/usr/lib/quorate", DIST / "check")
+    Path("/run/systemd/system").mkdir(parents=True)
     run("sh", "-ec", PRIVATE_FILES + PACKAGE_FILES)
     ip(f"address add {ADMIN}/16 dev lan")
     Path("/run/hosts").mkdir()
