@@ -6,7 +6,7 @@
 //! | `ca/1.retired` | One that is no longer trusted |
 //! | `ca/issued/NAME`, `ca/revoked` | Copies of the certificates; see [`super::issued`] |
 //! | `ca/settings.yaml` | The options of `init` and `cert update` |
-//! | A member's name | `quorate.yaml`, `server.*`, `peer.*`, both CAs' certificates, `first-start` |
+//! | A member's name | `quorate.yaml`, `server.*`, `peer.*`, the CAs' files, `first-start` |
 //! | A client's name | `env`, `client.*` and the certificates of the client CA |
 //!
 //! A command collects its changes in memory, so that an error changes nothing. Each file then
