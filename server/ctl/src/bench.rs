@@ -13,9 +13,8 @@ use quorate_load::{Api, Generator, Plan, RateSearch, Report, Target, Workload};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::client::Client;
 use crate::error::{Error, Result, exit};
-use crate::options::Options;
+use crate::options::{self, Options};
 use crate::output::{self, errln, outln, printable};
 use crate::signals::{Signals, exit_code};
 
@@ -31,9 +30,6 @@ const QUANTILES: [(&str, f64); 5] = [
 pub(crate) struct Bench {
     #[arg(default_value = "put")]
     workload: Workload,
-    /// The API to use [default: v2, or v3 for the kubernetes workload and if v2 is off]
-    #[arg(long)]
-    api: Option<Api>,
     /// Requests in flight; in v2, each has its own connection
     #[arg(long, default_value_t = 64)]
     clients: usize,
@@ -157,13 +153,11 @@ impl Bench {
         } else {
             format!("{parent}/quorate-bench-{id:016x}")
         };
-        let api = match self.api {
-            Some(api) => api,
-            None if self.workload == Workload::Kubernetes => Api::V3,
-            None => match Client::connect(&options.anonymous().requiring_v2()).await {
-                Err(error) if error.is_needs_v3() => Api::V3,
-                _ => Api::V2,
-            },
+        // Only v3 has the kubernetes workload, which reports a contradicting flag.
+        let is_v3_only = self.workload == Workload::Kubernetes && options.api_flag.is_none();
+        let api = match options.api {
+            options::Api::V2 if !is_v3_only => Api::V2,
+            options::Api::V2 | options::Api::V3 => Api::V3,
         };
         let mut target = Target::new(endpoints, api, &prefix);
         target.trust = options.trust()?;

@@ -1,8 +1,8 @@
 //! Defines the command line of the v2 commands and of quorate's own commands.
 
-use clap::{Arg, ArgAction, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 
-use crate::options::{Options, WRITE_OUT};
+use crate::options::Options;
 use crate::v2::{auth, health, keys, watch};
 use crate::v3_flags::V3Flags;
 use crate::{
@@ -13,7 +13,6 @@ use crate::{
 /// Command-line client for quorate and etcd
 #[derive(Parser)]
 #[command(name = "quoratectl", args_override_self = true)]
-#[command(mut_subcommands = with_late_flags)]
 pub(crate) struct Cli {
     /// Print the version
     #[arg(short, long)]
@@ -103,26 +102,9 @@ pub(crate) enum Command {
     Completion { shell: clap_complete::Shell },
 }
 
-/// Lets `-w` and the discovery flags follow a command that etcdctl lacks. If they were global, a v3
-/// line such as `get a -w json` would become valid in v2.
-fn with_late_flags(command: clap::Command) -> clap::Command {
-    match command.get_name() {
-        "snapshot" => command.mut_subcommand("convert", with_late_flags),
-        "tree" | "history" | "undo" | "status" | "doctor" | "top" | "du" | "limit" | "purge"
-        | "backup" | "export" | "import" | "bench" | "dev" | "convert" | "init" | "cert"
-        | "events" | "move" => {
-            // clap copies the value of a global flag up to `Options`.
-            let flag = |id, long| Arg::new(id).long(long).global(true).hide(true);
-            command.args([
-                flag("write_out", "write-out")
-                    .short('w')
-                    .value_parser(WRITE_OUT),
-                flag("discovery_srv", "discovery-srv"),
-                flag("discovery_srv_name", "discovery-srv-name"),
-                flag("insecure_discovery", "insecure-discovery").action(ArgAction::SetTrue),
-            ])
-        }
-        _ => command,
+impl Cli {
+    pub(crate) fn needs_v2(&self) -> bool {
+        self.command.as_ref().is_some_and(Command::needs_v2)
     }
 }
 
@@ -167,7 +149,7 @@ impl Command {
         )
     }
 
-    pub(crate) const fn needs_v2(&self) -> bool {
+    const fn needs_v2(&self) -> bool {
         matches!(
             self,
             Self::Keys(_)

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{Error, Result, exit};
 use crate::event::{Event, has_replaced_bytes};
-use crate::options::{Options, V3Fallback};
+use crate::options::Options;
 use crate::output::errln;
 pub(crate) use crate::request::{Request, Response};
 
@@ -61,25 +61,39 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) async fn connect(options: &Options) -> Result<Self> {
-        if options.v3_fallback.is_some_and(|it| it.if_failed) && !Self::responds(options).await {
-            return Err(Error::needs_v3());
-        }
         let mut client = Self::new(options).await?;
         options.check_endpoints(&client.seeds).await?;
-        let code = if options.no_sync {
+        let synced = client.sync().await;
+        client.begin_retries(synced)?;
+        Ok(client)
+    }
+
+    /// Like [`Self::connect`], but `None` if the server is etcd without v2, which has only gRPC.
+    /// Otherwise [`Self::is_v2_disabled`] is known afterwards.
+    pub(crate) async fn connect_unless_v3_only(options: &Options) -> Result<Option<Self>> {
+        let mut client = Self::new(options).await?;
+        options.check_endpoints(&client.seeds).await?;
+        let synced = client.sync().await;
+        // With `--no-sync`, no request has shown yet whether the server supports v2.
+        if synced.is_ok() && options.no_sync {
+            let _ = client.request_members().await;
+        }
+        if client.lacks_members.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        client.begin_retries(synced)?;
+        Ok(Some(client))
+    }
+
+    /// Ends connecting, with the result of the first sync.
+    fn begin_retries(&mut self, synced: Result<()>) -> Result<()> {
+        let code = if self.options.no_sync {
             exit::REQUEST_FAILED
         } else {
             exit::NO_CONNECTION
         };
-        let synced = client.sync().await;
-        if let Some(fallback) = options.v3_fallback
-            && client.needs_v3(fallback, synced.is_ok()).await
-        {
-            return Err(Error::needs_v3());
-        }
-        synced.map_err(|error| error.with_exit(code))?;
-        client.retries = true;
-        Ok(client)
+        self.retries = true;
+        synced.map_err(|error| error.with_exit(code))
     }
 
     /// Whether an endpoint responds. Sends no credentials, because the scheme may be wrong.
@@ -89,16 +103,6 @@ impl Client {
         };
         let response = client.send(Request::get("/version")).await;
         response.is_ok_and(|it| it.status != StatusCode::BAD_REQUEST)
-    }
-
-    /// Whether the command must run through v3, because the server has v2 off.
-    async fn needs_v3(&self, fallback: V3Fallback, is_synced: bool) -> bool {
-        // With `--no-sync`, no request has shown yet whether the server supports v2.
-        if is_synced && self.options.no_sync {
-            let _ = self.request_members().await;
-        }
-        self.is_v2_disabled()
-            && (fallback.if_v2_disabled || self.lacks_members.load(Ordering::Relaxed))
     }
 
     pub(crate) async fn new(options: &Options) -> Result<Self> {

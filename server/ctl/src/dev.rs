@@ -22,7 +22,6 @@ use crate::error::{Error, Result};
 use crate::job::Job;
 use crate::options::Options;
 use crate::output::{self, errln, outln};
-use crate::output_flags::V3_EXPORTS;
 use crate::signals::Signals;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -214,7 +213,6 @@ async fn supervise(
             &rows.collect::<Vec<_>>(),
         );
         outln!("\nThe cluster is ready; Ctrl-C stops it. In another shell:");
-        outln!("{V3_EXPORTS}");
         // Scripts take the endpoints from the last line.
         outln!("export ETCDCTL_ENDPOINTS={endpoints}");
     }

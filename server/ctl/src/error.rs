@@ -36,8 +36,6 @@ pub(crate) mod exit {
 
 pub(crate) const KEY_NOT_FOUND: u64 = 100;
 
-pub(crate) const UNAUTHORIZED: u64 = 110;
-
 #[derive(Debug)]
 pub(crate) struct Error {
     message: String,
@@ -52,8 +50,6 @@ enum Kind {
     /// Printed without the `Error:` prefix.
     Plain,
     Unavailable,
-    /// The command line must be run as a v3 command instead. Nothing has been changed yet.
-    NeedsV3,
     Keys {
         code: u64,
         index: u64,
@@ -75,10 +71,6 @@ impl Error {
 
     pub(crate) fn unavailable(message: impl fmt::Display) -> Self {
         Self::of_kind(Kind::Unavailable, message).with_exit(exit::REQUEST_FAILED)
-    }
-
-    pub(crate) fn needs_v3() -> Self {
-        Self::of_kind(Kind::NeedsV3, "the server does not serve v2").with_exit(exit::NO_CONNECTION)
     }
 
     pub(crate) fn bad_arguments(message: impl fmt::Display) -> Self {
@@ -132,21 +124,17 @@ impl Error {
         Self::plain(format!("Error: {self}")).with_exit(self.exit)
     }
 
-    pub(crate) fn is_needs_v3(&self) -> bool {
-        self.kind == Kind::NeedsV3
-    }
-
     pub(crate) const fn code(&self) -> Option<u64> {
         match self.kind {
             Kind::Keys { code, .. } => Some(code),
-            Kind::General | Kind::Plain | Kind::Unavailable | Kind::NeedsV3 => None,
+            Kind::General | Kind::Plain | Kind::Unavailable => None,
         }
     }
 
     pub(crate) const fn index(&self) -> u64 {
         match self.kind {
             Kind::Keys { index, .. } => index,
-            Kind::General | Kind::Plain | Kind::Unavailable | Kind::NeedsV3 => 0,
+            Kind::General | Kind::Plain | Kind::Unavailable => 0,
         }
     }
 

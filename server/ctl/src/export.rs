@@ -15,7 +15,7 @@ use crate::atomic_file::{AtomicFile, in_file};
 use crate::client::Client;
 use crate::doubts;
 use crate::error::{Error, Result};
-use crate::options::{Options, Selection};
+use crate::options::{Api, Options};
 use crate::output::{self, errln, printable_bytes};
 use crate::policy::Policy;
 use crate::v2::subtree::{self, parse_key};
@@ -42,9 +42,9 @@ struct Contents {
 impl Export {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         doubts::warn_of_pattern(self.key.as_encoded_bytes());
-        let contents = match options.selection {
-            Selection::V3ByFlag => None,
-            Selection::None | Selection::V2 | Selection::V3ByVariable => self.read(options).await?,
+        let contents = match options.api_flag {
+            Some(Api::V3) => None,
+            Some(Api::V2) | None => self.read(options).await?,
         };
         let file = self
             .to_file
@@ -64,25 +64,23 @@ impl Export {
 
     /// Reads the subtree with its v2 directories and TTLs. `None` if only v3 can find it.
     async fn read(&self, options: &Options) -> Result<Option<Contents>> {
-        let allows_v3 = options.selection != Selection::V2;
+        let allows_v3 = options.api != Api::V2;
         let key = match parse_path(self.key.as_encoded_bytes()) {
             Err(_) if allows_v3 => return Ok(None),
             key => key.map_err(Error::new)?,
         };
-        let mut options = options.requiring_v2();
-        if let Some(fallback) = &mut options.v3_fallback {
-            // The subtree is read from a backup, which a member serves even with v2 off.
-            fallback.if_v2_disabled = false;
-        }
-        let client = match Client::connect(&options).await {
-            Err(error) if error.is_needs_v3() => return Ok(None),
-            client => client?,
+        // The subtree is read from a backup, which a member serves even with v2 off.
+        let client = match allows_v3 {
+            true => Client::connect_unless_v3_only(options).await?,
+            false => Some(Client::connect(options).await?),
         };
-        options.v3_fallback = None;
+        let Some(client) = client else {
+            return Ok(None);
+        };
         let roots = [std::slice::from_ref(&key), &self.hidden].concat();
         let (nodes, v3_only, policy) = match subtree::read_complete(&client, &roots).await? {
             Some(backup) => {
-                let policy = Policy::new(&backup.auth).with_transport(&options).await?;
+                let policy = Policy::new(&backup.auth).with_transport(options).await?;
                 (backup.nodes, backup.v3_only, policy)
             }
             None if allows_v3 && client.is_v2_disabled() => return Ok(None),

@@ -50,16 +50,37 @@ pub(crate) fn normalize(
     result
 }
 
-/// Spells out the names of the commands, and moves them in front of all flags. Like etcdctl v3,
-/// this assumes that a flag which is unknown so far takes a value.
-pub(crate) fn commands_first(mut root: Command, arguments: &[OsString]) -> Vec<OsString> {
+/// Spells out the names of the commands, and moves them in front of all flags.
+pub(crate) fn commands_first(root: Command, arguments: &[OsString]) -> Vec<OsString> {
+    let (names, others) = split(root, arguments, find_command);
+    let (program, names) = (
+        arguments.first().cloned(),
+        names.into_iter().map(OsString::from),
+    );
+    program.into_iter().chain(names).chain(others).collect()
+}
+
+/// The command and subcommands that a line names in full, or asks `help` about.
+pub(crate) fn command_path(root: Command, arguments: &[OsString]) -> Vec<String> {
+    let (mut names, _) = split(root, arguments, |parent, word| parent.find_subcommand(word));
+    names.retain(|name| name != "help");
+    names
+}
+
+/// Separates the names of the commands from the other arguments. Like etcdctl v3, this assumes that
+/// a flag which is unknown so far takes a value.
+fn split(
+    mut root: Command,
+    arguments: &[OsString],
+    find: for<'a> fn(&'a Command, &str) -> Option<&'a Command>,
+) -> (Vec<String>, Vec<OsString>) {
     root.build();
     let mut command = &root;
-    let mut arguments = arguments.iter().cloned();
-    let (mut names, mut others) = (Vec::from_iter(arguments.next()), Vec::new());
+    let mut arguments = arguments.iter().skip(1).cloned();
+    let (mut names, mut others) = (Vec::new(), Vec::new());
     while let Some(argument) = arguments.next() {
         let text = argument.to_string_lossy().into_owned();
-        if let Some(subcommand) = find_command(command, &text) {
+        if let Some(subcommand) = find(command, &text) {
             command = subcommand;
             names.push(command.get_name().into());
             continue;
@@ -76,7 +97,8 @@ pub(crate) fn commands_first(mut root: Command, arguments: &[OsString]) -> Vec<O
             others.extend(arguments.next());
         }
     }
-    names.into_iter().chain(others).chain(arguments).collect()
+    others.extend(arguments);
+    (names, others)
 }
 
 fn find_command<'a>(parent: &'a Command, word: &str) -> Option<&'a Command> {
@@ -95,10 +117,10 @@ fn find_command<'a>(parent: &'a Command, word: &str) -> Option<&'a Command> {
 fn find_flag<'a>(command: &'a Command, word: &str) -> Option<(&'a Arg, &'a str)> {
     let name = word.strip_prefix("--").or_else(|| word.strip_prefix('-'))?;
     let flag = command.get_arguments().find(|flag| {
+        let aliases = flag.get_all_short_aliases().unwrap_or_default();
+        let mut shorts = aliases.into_iter().chain(flag.get_short());
         flag.get_long() == Some(name)
-            || flag
-                .get_short()
-                .is_some_and(|short| name.chars().eq([short]))
+            || shorts.any(|short| name.chars().eq([short]))
             || flag
                 .get_all_aliases()
                 .is_some_and(|all| all.contains(&name))

@@ -45,11 +45,11 @@ pub(crate) fn grouped(root: Command) -> Command {
 /// Describes every command. It is not for parsing: a shared command has the flags of both APIs.
 pub(crate) fn command() -> Command {
     let v3 = v3::Cli::command();
-    grouped(merge(Cli::command(), &v3, "quoratectl --api v3"))
+    grouped(merge(Cli::command(), &v3))
 }
 
-/// Adds the flags and subcommands that only `v3` has. `path` is the command line that names it.
-fn merge(mut merged: Command, v3: &Command, path: &str) -> Command {
+/// Adds the flags and subcommands that only `v3` has.
+fn merge(mut merged: Command, v3: &Command) -> Command {
     for flag in v3.get_arguments().filter(|it| !it.is_positional()) {
         let is_same =
             |other: &&Arg| other.get_id() == flag.get_id() || other.get_long() == flag.get_long();
@@ -67,16 +67,13 @@ fn merge(mut merged: Command, v3: &Command, path: &str) -> Command {
         let name = command.get_name();
         let order = 100 + command.get_display_order();
         merged = match merged.find_subcommand(name) {
-            Some(_) => {
-                merged.mut_subcommand(name, |it| merge(it, command, &format!("{path} {name}")))
-            }
+            Some(_) => merged.mut_subcommand(name, |it| {
+                merge(it, command).about(command.get_about().cloned().unwrap_or_default())
+            }),
             None => merged.subcommand(command.clone().display_order(order)),
         };
     }
-    if v3.has_subcommands() {
-        return merged;
-    }
-    merged.after_help(format!("`{path} --help` describes the v3 form."))
+    merged
 }
 
 #[cfg(test)]

@@ -49,6 +49,7 @@ mod go_flags;
 mod help;
 mod history;
 mod import;
+mod input;
 mod job;
 mod limit;
 mod lock;
@@ -58,7 +59,6 @@ mod metrics_listener;
 mod moving;
 mod options;
 mod output;
-mod output_flags;
 mod policy;
 mod program;
 mod purge;
@@ -80,13 +80,11 @@ mod v3;
 mod v3_flags;
 
 use std::env;
-use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 
-use cli::Command;
+use cli::{Cli, Command};
 use error::{Error, Result};
-use options::{Options, Selection, V3Fallback};
-use output::errln;
+use options::{Api, Options};
 use program::{OutputVersion, program_name};
 use quorate_client::ClusterPin;
 use select::Invocation;
@@ -112,11 +110,7 @@ impl Command {
             Self::Member(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::User(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::Role(command) => command.run(options).await.map_err(Error::unprefixed),
-            Self::Auth(command) => {
-                let is_etcdctl = program_name() == "etcdctl";
-                let outcome = command.run(options, is_etcdctl).await;
-                outcome.map_err(Error::unprefixed)
-            }
+            Self::Auth(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::MoveLeader(command) => command.run(options).await,
             Self::Snapshot(command) => command.run(options).await,
             Self::Purge(command) => command.run(options).await,
@@ -151,76 +145,50 @@ fn start() -> Result<()> {
         .build()?;
     let result = runtime.block_on(async {
         signals::exit_as_init()?;
-        run(select::parse(env::args_os().collect())?).await
+        match select::parse(&Vec::from_iter(env::args_os()))? {
+            Invocation::Own(cli) => run(*cli).await,
+            Invocation::V3(cli) => {
+                doubts::warn(doubts::variables().warnings);
+                cli.run().await
+            }
+            Invocation::Done => Ok(()),
+        }
     });
     // A host name lookup that hangs must not delay the exit.
     runtime.shutdown_background();
     result
 }
 
-async fn run(Invocation { selection, v2, v3 }: Invocation) -> Result<()> {
-    let name = program_name();
-    let mut options = Options {
-        selection,
-        ..Options::default()
-    };
+async fn run(cli: Cli) -> Result<()> {
     // The continuous backup logs and reports these itself.
-    let command = v2.as_ref().and_then(|cli| cli.command.as_ref());
-    if !matches!(command, Some(Command::Backup(_))) {
+    if !matches!(cli.command, Some(Command::Backup(_))) {
         doubts::warn(doubts::variables().warnings);
     }
-    if let Some(cli) = v2 {
-        if cli.version {
-            if selection.is_v3() {
-                OutputVersion::current()?.print(None);
-            } else {
-                // v2 commands ignore an invalid output version.
-                let version = OutputVersion::current().unwrap_or(OutputVersion::V3_5);
-                version.print(Some("2"));
-            }
-            return Ok(());
-        }
-        let Some(command) = cli.command else {
-            return Ok(help::command().print_help()?);
-        };
-        let is_etcdctl_v2 = name == "etcdctl" && command.is_from_etcdctl() && !selection.is_v3();
-        let is_implicit = name == "etcdctl" && selection == Selection::None;
-        if is_implicit && (is_etcdctl_v2 || v3.is_some()) && io::stderr().is_terminal() {
-            errln!(
-                "Note: this etcdctl uses the v2 API if the server has it. Set ETCDCTL_API=3 for \
-                 v3, or ETCDCTL_API=2 to hide this note."
-            );
-        }
-        options = cli.options.with_environment(!is_etcdctl_v2);
-        cli.v3_flags.apply(&mut options, !is_etcdctl_v2);
-        options.selection = selection;
-        options.pin = command.is_pinned().then(ClusterPin::default);
-        // These print JSON only for `--json`, like etcdctl's commands, but are not among them.
-        options.json |=
-            matches!(command, Command::Backup(_)) && options.write_out.as_deref() == Some("json");
-        options.echoes_prompts = command.is_from_etcdctl();
-        options.v3_fallback = v3.as_ref().map(|v3| V3Fallback {
-            if_v2_disabled: command.needs_v2(),
-            if_failed: v3.connects_unlike(&options),
-        });
-        if let Some(urls) = options.implied_https().filter(|_| v3.is_none())
-            // A move does not use `--endpoints`.
-            && !matches!(command, Command::Move(_))
-            && !client::Client::responds(&options).await
-        {
-            let given = options.endpoints.replace(urls);
-            // A member at the default endpoint may just be down, and return without TLS.
-            if given.is_none() && !client::Client::responds(&options).await {
-                options.endpoints = None;
-            }
-        }
-        match command.run(&options).await {
-            Err(error) if error.is_needs_v3() && v3.is_some() => {}
-            result => return result,
+    let is_v2 = cli.options.api == Api::V2;
+    if cli.version {
+        OutputVersion::current()?.print(is_v2.then_some("2"));
+        return Ok(());
+    }
+    let Some(command) = cli.command else {
+        return Ok(help::command().print_help()?);
+    };
+    let imitates_etcdctl = program_name() == "etcdctl" && command.is_from_etcdctl();
+    let reads_v3_variables = !(imitates_etcdctl && is_v2);
+    let mut options = cli.options.with_environment(reads_v3_variables);
+    cli.v3_flags.apply(&mut options, reads_v3_variables);
+    options.pin = command.is_pinned().then(ClusterPin::default);
+    options.json |= options.is_json() && !imitates_etcdctl;
+    options.echoes_prompts = command.is_from_etcdctl();
+    if let Some(urls) = options.implied_https()
+        // A move does not use `--endpoints`.
+        && !matches!(command, Command::Move(_))
+        && !client::Client::responds(&options).await
+    {
+        let given = options.endpoints.replace(urls);
+        // A member at the default endpoint may just be down, and return without TLS.
+        if given.is_none() && !client::Client::responds(&options).await {
+            options.endpoints = None;
         }
     }
-    match v3 {
-        Some(cli) => cli.run(&options).await,
-        None => Ok(()),
-    }
+    command.run(&options).await
 }

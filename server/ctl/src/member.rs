@@ -358,7 +358,7 @@ impl Replace {
             if !error.is_transient() || Instant::now() >= deadline {
                 return Err(Error::new(format!(
                     "the member was removed, but adding its replacement failed: {error}\n\
-                     Finish with: quoratectl member add {} {}{}",
+                     Finish with: quoratectl --api v3 member add {} --peer-urls {}{}",
                     double_quoted(&name),
                     double_quoted(&urls.join(",")),
                     if old.is_learner { " --learner" } else { "" },

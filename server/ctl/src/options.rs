@@ -1,6 +1,7 @@
 //! Global flags and environment variables, and the endpoints and credentials they select.
 
 use std::env;
+use std::fs::File;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -21,19 +22,19 @@ use quorate_client::{
 use quorate_config::dns::Dns;
 use serde::Serialize;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, exit};
+use crate::input;
 use crate::output::{self, errln, outln};
 
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 
-/// The variables that are read, without their prefix.
+/// The variables that are read, without their prefix. `STRICT_OUTPUT` has no effect, but is in the
+/// `env` files that `init` wrote up to 0.6.0.
 pub(crate) const VARIABLES: &str = "API AUTH_JWT_TOKEN CACERT CA_FILE CERT CERT_FILE \
     COMMAND_TIMEOUT DEBUG DIAL_TIMEOUT DISCOVERY_SRV DISCOVERY_SRV_NAME ENDPOINT ENDPOINTS HEX \
     HTTP3 INSECURE_DISCOVERY INSECURE_SKIP_TLS_VERIFY INSECURE_TRANSPORT KEEPALIVE_TIME \
     KEEPALIVE_TIMEOUT KEY KEY_FILE OUTPUT_VERSION PASSWORD PEERS SNAPSHOT_FORMAT STRICT_OUTPUT \
     USER USERNAME WATCH_KEY WATCH_RANGE_END WRITE_OUT";
-
-pub(crate) const WRITE_OUT: [&str; 3] = ["simple", "table", "json"];
 
 /// Stands in for "no timeout", and keeps deadline arithmetic from overflowing.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -41,47 +42,27 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     #[default]
+    #[value(alias = "table")]
     Simple,
     Extended,
     Json,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Selection {
-    #[default]
-    None,
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Api {
+    #[value(alias = "2")]
     V2,
-    /// `ETCDCTL_API=3`, or the default of a drop-in for etcd's tools. quoratectl 0.1.0 ignored the
-    /// variable for most commands, so for its scripts some stay with v2, unlike under `--api v3`.
-    V3ByVariable,
-    V3ByFlag,
-}
-
-impl Selection {
-    pub(crate) const fn is_v3(self) -> bool {
-        matches!(self, Self::V3ByVariable | Self::V3ByFlag)
-    }
-
-    /// Whether output flags choose only the format, and JSON is printed even where etcdctl ignores
-    /// them. That takes a variable, because released lines get v2 with `--json`.
-    pub(crate) fn has_strict_output(self) -> bool {
-        self.is_v3() && variable("STRICT_OUTPUT").is_some_and(|on| parse_bool(&on) != Ok(false))
-    }
-}
-
-/// The cases in which connecting fails with [`Error::needs_v3`], so that the caller can use v3
-/// instead. It always fails that way if the server is etcd without v2.
-#[derive(Clone, Copy)]
-pub(crate) struct V3Fallback {
-    /// Also fall back if the server is quorate with `--enable-v2=false`.
-    pub(crate) if_v2_disabled: bool,
-    /// Also fall back if no endpoint responds, because v3 would connect with other TLS settings.
-    pub(crate) if_failed: bool,
+    #[default]
+    #[value(alias = "3")]
+    V3,
 }
 
 #[derive(Args, Clone, Default)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Options {
+    /// The API for commands that both have [default: ETCDCTL_API, or else v3]
+    #[arg(id = "api", long = "api", global = true, value_name = "API")]
+    pub(crate) api_flag: Option<Api>,
     /// Comma-separated client URLs [default: http://127.0.0.1:2379,http://127.0.0.1:4001]
     #[allow(rustdoc::bare_urls, reason = "this is help text")]
     #[arg(long, global = true, value_name = "URLS")]
@@ -91,13 +72,13 @@ pub(crate) struct Options {
     #[arg(long, short = 'C', hide = true)]
     pub(crate) peers: Option<String>,
     /// Find the endpoints in the SRV records of this domain
-    #[arg(long, short = 'D', value_name = "DOMAIN")]
+    #[arg(long, short = 'D', global = true, value_name = "DOMAIN")]
     pub(crate) discovery_srv: Option<String>,
     /// Suffix of the SRV service name
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, global = true, value_name = "NAME")]
     pub(crate) discovery_srv_name: Option<String>,
     /// Accept SRV records without TLS, or with hosts outside the domain
-    #[arg(long)]
+    #[arg(long, global = true)]
     pub(crate) insecure_discovery: bool,
     /// Use only the given endpoints, not the client URLs that members advertise
     #[arg(long, global = true)]
@@ -105,18 +86,13 @@ pub(crate) struct Options {
     /// Use HTTP/3 (QUIC); needs https endpoints of servers started with --http3
     #[arg(long, global = true)]
     pub(crate) http3: bool,
-    /// Output format, as in etcdctl
-    #[arg(
-        long,
-        short,
-        global = true,
-        value_name = "FORMAT",
-        default_value = "simple"
-    )]
+    /// Output format; v3 commands have fields, table and protobuf instead of extended
+    #[arg(id = "write_out", long = "write-out", short = 'w', global = true)]
+    #[arg(visible_alias = "output", visible_short_alias = 'o')]
+    #[arg(value_name = "FORMAT", default_value = "simple")]
     pub(crate) output: Format,
-    #[arg(long, short, hide = true, value_parser = WRITE_OUT)]
-    pub(crate) write_out: Option<String>,
-    /// Print only JSON, even where etcdctl ignores `--output json`
+    /// Print JSON, like `-w json`
+    // Once the options are complete, this tells whether to print it even where etcdctl does not.
     #[arg(long, global = true)]
     pub(crate) json: bool,
     /// CA bundle for verifying servers [default: the system's]
@@ -169,10 +145,9 @@ pub(crate) struct Options {
     /// A v3 token that replaces the login.
     #[arg(skip)]
     pub(crate) token: Option<String>,
+    /// The selected API: `--api`, else `ETCDCTL_API`, else v3.
     #[arg(skip)]
-    pub(crate) selection: Selection,
-    #[arg(skip)]
-    pub(crate) v3_fallback: Option<V3Fallback>,
+    pub(crate) api: Api,
     #[arg(skip)]
     pub(crate) grpc: GrpcSettings,
     /// Keeps the requests of all clients that are made from these options on one cluster.
@@ -189,7 +164,6 @@ impl Options {
     pub(crate) fn with_environment(self, reads_v3: bool) -> Self {
         let v3_text = |name| variable(name).filter(|_| reads_v3);
         let v3_path = |name| v3_text(name).map(PathBuf::from);
-        let is_json = self.json || self.write_out.as_deref() == Some("json");
         let text = |flag: Option<String>, name| {
             flag.filter(|value| !value.is_empty())
                 .or_else(|| variable(name))
@@ -213,7 +187,7 @@ impl Options {
             key_file: path(self.key_file, "KEY_FILE").or_else(|| v3_path("KEY")),
             username: text(self.username, "USERNAME").or_else(|| v3_text("USER")),
             password: self.password.or_else(|| v3_text("PASSWORD")),
-            output: if is_json { Format::Json } else { self.output },
+            output: if self.json { Format::Json } else { self.output },
             ..self
         }
     }
@@ -253,18 +227,6 @@ impl Options {
     pub(crate) fn has_tls_endpoint(&self) -> bool {
         let mut urls = self.endpoints.iter().flat_map(|list| list.split(','));
         urls.any(|url| uses_tls(url.trim()))
-    }
-
-    /// Options with which connecting fails with [`Error::needs_v3`] if the server has v2 off.
-    pub(crate) fn requiring_v2(&self) -> Self {
-        let fallback = V3Fallback {
-            if_v2_disabled: true,
-            if_failed: false,
-        };
-        Self {
-            v3_fallback: (self.selection != Selection::V2).then_some(fallback),
-            ..self.clone()
-        }
     }
 
     pub(crate) fn is_json(&self) -> bool {
@@ -404,6 +366,29 @@ impl Options {
         Ok(client)
     }
 
+    /// A client for etcdctl's v3 commands, with their exit code for invalid settings.
+    pub(crate) async fn v3_checked(&self) -> Result<v3::Client> {
+        for path in [&self.ca_file, &self.cert_file, &self.key_file] {
+            // Report an unreadable file early. Skip pipes, because opening one would consume it.
+            if let Some(path) = path
+                .as_ref()
+                .filter(|path| path.is_file() || !path.exists())
+                && let Err(error) = File::open(path)
+            {
+                return Err(Error::bad_arguments(format!("{}: {error}", path.display())));
+            }
+        }
+        let client = self.v3_client().await;
+        client.map_err(|error| error.with_exit(exit::v3::BAD_ARGUMENTS))
+    }
+
+    pub(crate) async fn v3_logged_in(&self) -> Result<v3::Client> {
+        let client = self.v3_checked().await?;
+        let login = client.log_in().await;
+        login.map_err(|error| Error::from(error).with_exit(exit::NO_CONNECTION))?;
+        Ok(client)
+    }
+
     fn v3_client_at(&self, urls: Vec<String>) -> Result<v3::Client> {
         let mut grpc = self.grpc;
         grpc.connect_timeout = self.timeout;
@@ -453,7 +438,7 @@ impl Options {
         if self.echoes_prompts && !self.json {
             outln!("{prompt}");
         }
-        Ok(io::stdin().lines().next().transpose()?.unwrap_or_default())
+        Ok(input::short_line()?.unwrap_or_default())
     }
 }
 
@@ -465,7 +450,7 @@ pub(crate) fn path_or_empty() -> impl TypedValueParser<Value = PathBuf> {
 /// Fails unless the user agrees. `done` completes "nothing was".
 pub(crate) fn confirm(question: &str, done: &str) -> Result<()> {
     let _ = write!(io::stderr(), "{question} [y/N] ");
-    let response = io::stdin().lines().next().transpose()?;
+    let response = input::short_line()?;
     match response.map(|it| it.trim().to_ascii_lowercase()).as_deref() {
         Some("y" | "yes") => Ok(()),
         Some(_) => Err(Error::new(format!("canceled; nothing was {done}"))),

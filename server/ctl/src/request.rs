@@ -181,7 +181,7 @@ impl Response {
             }
             404 => {
                 "; the server does not serve this route. This command needs the v2 API, which \
-                 --enable-v2=false turns off; `quoratectl --api v3 --help` lists the v3 commands"
+                 --enable-v2=false turns off; `quoratectl --help` also lists the v3 commands"
             }
             _ => "",
         };

@@ -1,153 +1,165 @@
-//! Decides whether a command line is meant for the v2 or the v3 commands.
+//! Parses a command line with the command set that it belongs to.
 //!
-//! The two command sets share names but not flags, so a line is tried with the parser of each.
-//! Unless v3 is selected, a line that version 0.1.0 could run keeps its meaning.
+//! There are two sets: `v3`, and `cli`, which has v2's commands and quorate's own. A command that
+//! only one set has goes there. For one that both have, the API decides: `--api`, else
+//! `ETCDCTL_API`, else v3. No other flag, and nothing about the server, has a say.
 
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ErrorKind};
-use clap::{CommandFactory as _, Parser};
+use clap::{CommandFactory as _, Parser, ValueEnum as _};
 
-use crate::cli::{Cli, Command};
+use crate::cli::Cli;
 use crate::error::{Error, Result, exit};
-use crate::options::{Selection, variable};
+use crate::options::{Api, variable};
 use crate::output::outln;
-use crate::program::{is_drop_in, program_name};
-use crate::v3_flags::V3Flags;
-use crate::{go_flags, help, output_flags, v3};
+use crate::program::program_name;
+use crate::{go_flags, help, v3};
 
 type Parsed<T> = std::result::Result<T, clap::Error>;
 
-pub(crate) struct Invocation {
-    pub(crate) selection: Selection,
-    pub(crate) v2: Option<Cli>,
-    pub(crate) v3: Option<v3::Cli>,
+pub(crate) enum Invocation {
+    /// A v2 command or one of quorate's own, with the selected API in its options.
+    Own(Box<Cli>),
+    V3(Box<v3::Cli>),
+    /// The help has been printed.
+    Done,
 }
 
-/// Parses the arguments. Prints any help, in which case there is nothing to run.
-pub(crate) fn parse(mut arguments: Vec<OsString>) -> Result<Invocation> {
+pub(crate) fn parse(arguments: &[OsString]) -> Result<Invocation> {
     if program_name() == "etcdutl" {
-        return parse_etcdutl(&arguments);
+        return parse_etcdutl(arguments);
     }
-    // A valid v2 line is left alone: in `set /args --api=v2`, the last word is a value.
-    let is_valid_v2_line = try_parse::<Cli>(Cli::command(), &arguments)
-        .is_ok_and(|cli| !matches!(cli.command, Some(Command::Bench(_))));
-    let flag = match is_valid_v2_line {
-        true => None,
-        false => take_api_flag(&mut arguments),
+    let flag = api_flag(arguments);
+    let api = flag.map_or_else(api_of_environment, Ok)?;
+    let path = go_flags::command_path(help::command(), arguments);
+    let [in_own, in_v3] = [Cli::command(), v3::Cli::command()].map(|it| find(&it, &path).is_some());
+    // Backup files belong to neither API. Each program keeps the flags and messages of its name.
+    let is_snapshot = path.first().is_some_and(|it| it == "snapshot");
+    let uses_v3 = match (in_own, in_v3) {
+        (true, true) if is_snapshot => program_name() == "etcdctl",
+        (true, true) => api == Api::V3,
+        (_, in_v3) => in_v3,
     };
-    keep_flag_as_value(&mut arguments);
-    let selection = match (flag, variable("API").as_deref()) {
-        (Some("v3"), _) => Selection::V3ByFlag,
-        (Some(_), _) | (None, Some("2" | "v2")) => Selection::V2,
-        (None, Some("3" | "v3")) => Selection::V3ByVariable,
-        (None, _) if is_drop_in() => Selection::V3ByVariable,
-        (None, _) => Selection::None,
+    let own = || {
+        let mut cli: Cli = try_parse(Cli::command(), arguments)?;
+        cli.options.api = api;
+        Parsed::Ok(cli)
     };
-    let v3_command = match selection.has_strict_output() {
-        true => output_flags::added_to_v3(v3::Cli::command()),
-        false => v3::Cli::command(),
+    let v3 = || try_parse_v3::<v3::Cli>(v3::Cli::command(), arguments);
+    let parsed = if uses_v3 {
+        // A line without a command asks for the version or the help.
+        let bare = || own().ok().filter(|it| it.command.is_none());
+        v3().map(Invocation::from)
+            .or_else(|error| bare().map(Invocation::from).ok_or(error))
+    } else {
+        own().map(Invocation::from).or_else(|error| {
+            // In v3, `user grant` is short for `user grant-role`, and flags may precede a command.
+            let is_open = !is_help(&error) && (api == Api::V3 || is_snapshot);
+            let shortened = is_open.then(v3).and_then(Parsed::ok);
+            shortened.map(Invocation::from).ok_or(error)
+        })
     };
-    let v3 = try_parse_v3::<v3::Cli>(v3_command, &arguments);
-    let runs_in_v3 = v3.is_ok() && selection != Selection::V2;
-    let mut v2 = try_parse_v2(&arguments, selection, runs_in_v3);
-    if let (Some(api), Ok(Some(Command::Bench(_)))) = (flag, v2.as_ref().map(|it| &it.command)) {
-        // `bench` has an `--api` flag of its own, so give back the one that was removed.
-        arguments.push(format!("--api={api}").into());
-        v2 = try_parse_v2(&arguments, selection, runs_in_v3);
+    let name = path.join(" ");
+    let is_shared = in_own && in_v3 && !is_snapshot && !path.is_empty();
+    let other = if uses_v3 { "v2" } else { "v3" };
+    match parsed {
+        Ok(Invocation::V3(_)) if flag == Some(Api::V2) && !is_snapshot => {
+            let message = format!("`{name}` is a v3 command, but --api selects v2; remove --api");
+            Err(Error::new(message).with_exit(exit::UNKNOWN_COMMAND))
+        }
+        Ok(Invocation::Own(cli)) if flag == Some(Api::V3) && cli.needs_v2() => Err(Error::new(
+            format!("`{name}` is a v2 command, but --api selects v3; remove --api"),
+        )),
+        Ok(invocation) => Ok(invocation),
+        Err(error) if is_help(&error) => {
+            // A list of commands includes those of the other set, since they work too.
+            let is_list = find(&help::command(), &path).is_some_and(|it| it.has_subcommands());
+            let combined = is_list.then(|| combined_error(arguments)).flatten();
+            let help = combined.filter(is_help).unwrap_or(error);
+            outln!("{}", help.to_string().trim_end());
+            if is_shared && !is_list {
+                outln!("\n`quoratectl --api {other} {name} --help` describes the {other} form.");
+            }
+            Ok(Invocation::Done)
+        }
+        Err(error) if error.kind() == ErrorKind::InvalidSubcommand => {
+            // This suggests similar commands of both sets.
+            let combined = combined_error(arguments).filter(|it| it.kind() == error.kind());
+            Err(usage_error(&combined.unwrap_or(error), None, uses_v3))
+        }
+        Err(error) => {
+            let fits_other = is_shared && if uses_v3 { own().is_ok() } else { v3().is_ok() };
+            let hint = if fits_other {
+                Some(format!(
+                    "this is the {other} form of `{name}`, which needs --api {other}"
+                ))
+            } else {
+                is_surplus(&error).then(|| "put quotes around a value with spaces".to_owned())
+            };
+            Err(usage_error(&error, hint, uses_v3))
+        }
     }
-    let invocation = |v2: Option<Cli>, v3| {
-        if let Some(v2) = &v2 {
-            output_flags::check_in_v2(&v2.options)?;
-        }
-        Ok(Invocation { selection, v2, v3 })
-    };
-    // Return what can run. Otherwise choose the error or help to show, and note its parser.
-    let (error, is_v3) = match (v2, v3) {
-        (Ok(v2), _) if selection == Selection::V2 => return invocation(Some(v2), None),
-        (Ok(v2), _) if matches!(v2.command, Some(Command::Move(_))) => {
-            return invocation(Some(v2), None);
-        }
-        (Ok(v2), Ok(v3)) => {
-            let v2 = keeps_v2(&v2, selection, &arguments).then_some(v2);
-            return invocation(v2, Some(v3));
-        }
-        (Ok(v2), Err(error)) if is_v3_mistake(&v2, &error, selection) => (error, true),
-        (Ok(v2), Err(_)) => return invocation(Some(v2), None),
-        (Err(error), Ok(_)) if selection == Selection::V2 => {
-            let code = exit_code(&error, false);
-            let message = "this is a v3 command line, but ETCDCTL_API or --api selects v2";
-            return Err(Error::new(message).with_exit(code));
-        }
-        (Err(_), Ok(v3)) => return invocation(None, Some(v3)),
-        (Err(v2), Err(_)) if selection == Selection::V2 => (v2, false),
-        // Report the error of the parser that got further. v3 wins a tie only if it is selected.
-        (Err(v2), Err(v3)) => match (progress(&v3), selection.is_v3()) > (progress(&v2), false) {
-            true => (v3, true),
-            false => (v2, false),
-        },
-    };
-    if !is_help(&error) {
-        return Err(usage_error(&error, is_v3));
-    }
-    // Show the combined help of both sets if no API is selected. Also show it at the top level with
-    // v3, where quorate's own commands are still available.
-    let is_combined = selection == Selection::None && !is_v3
-        || selection.is_v3() && program_name() == "quoratectl" && !names_command(&arguments);
-    let combined = is_combined.then(|| {
-        let arguments = go_flags::normalize(help::command(), arguments.into_iter());
-        help::command().try_get_matches_from(arguments).err()
-    });
-    let help = combined.flatten().filter(is_help).unwrap_or(error);
-    outln!("{}", help.to_string().trim_end());
-    invocation(None, None)
 }
 
-fn names_command(arguments: &[OsString]) -> bool {
-    let root = help::command();
-    let mut words = arguments.iter().skip(1);
-    words.any(|word| root.find_subcommand(word).is_some())
+impl From<Cli> for Invocation {
+    fn from(cli: Cli) -> Self {
+        Self::Own(Box::new(cli))
+    }
+}
+
+impl From<v3::Cli> for Invocation {
+    fn from(cli: v3::Cli) -> Self {
+        Self::V3(Box::new(cli))
+    }
+}
+
+/// The last `--api` before `--`. The parsers report an invalid one.
+fn api_flag(arguments: &[OsString]) -> Option<Api> {
+    let words = go_flags::normalize(help::command(), arguments.iter().cloned());
+    let flags = words.iter().take_while(|it| *it != "--");
+    let value = flags.filter_map(|it| it.to_str()?.strip_prefix("--api="));
+    Api::from_str(value.last()?, false).ok()
+}
+
+fn api_of_environment() -> Result<Api> {
+    variable("API").map_or(Ok(Api::V3), |text| {
+        Api::from_str(&text, false).map_err(|_| {
+            Error::new(format!(
+                "unsupported API version {text:?} in ETCDCTL_API or QUORATECTL_API: use 2 or 3"
+            ))
+        })
+    })
+}
+
+/// The help or the error that the tree of all commands has for a line.
+fn combined_error(arguments: &[OsString]) -> Option<clap::Error> {
+    let arguments = go_flags::normalize(help::command(), arguments.iter().cloned());
+    help::command().try_get_matches_from(arguments).err()
+}
+
+fn find<'a>(root: &'a clap::Command, path: &[String]) -> Option<&'a clap::Command> {
+    path.iter().try_fold(root, clap::Command::find_subcommand)
 }
 
 fn parse_etcdutl(arguments: &[OsString]) -> Result<Invocation> {
-    let v3 = match try_parse_v3::<v3::Etcdutl>(v3::Etcdutl::command(), arguments) {
-        Ok(etcdutl) => etcdutl.into_cli().map_err(Error::in_v3_form)?,
+    match try_parse_v3::<v3::Etcdutl>(v3::Etcdutl::command(), arguments) {
+        Ok(etcdutl) => {
+            let cli = etcdutl.into_cli().map_err(Error::in_v3_form)?;
+            Ok(cli.map_or(Invocation::Done, Invocation::from))
+        }
         Err(help) if is_help(&help) => {
             outln!("{}", help.to_string().trim_end());
-            None
+            Ok(Invocation::Done)
         }
-        Err(error) => return Err(usage_error(&error, true)),
-    };
-    Ok(Invocation {
-        selection: Selection::V3ByFlag,
-        v2: None,
-        v3,
-    })
+        Err(error) => Err(usage_error(&error, None, true)),
+    }
 }
 
 fn try_parse<T: Parser>(command: clap::Command, arguments: &[OsString]) -> Parsed<T> {
     let arguments = go_flags::normalize(command.clone(), arguments.iter().cloned());
     let mut matches = help::grouped(command).try_get_matches_from(arguments)?;
     T::from_arg_matches_mut(&mut matches)
-}
-
-/// Also accepts `-w` after any command: with strict output, or if the line could not run otherwise.
-fn try_parse_v2(arguments: &[OsString], selection: Selection, runs_in_v3: bool) -> Parsed<Cli> {
-    let plain = try_parse(Cli::command(), arguments);
-    if !selection.has_strict_output() && (plain.is_ok() || runs_in_v3) {
-        return plain;
-    }
-    let mut cli: Cli = match try_parse(output_flags::added_to_v2(Cli::command()), arguments) {
-        Ok(cli) => cli,
-        // The other error would blame `-w`.
-        Err(error) if !is_help(&error) && plain.as_ref().is_err_and(|it| !is_help(it)) => {
-            return Err(error);
-        }
-        Err(_) => return plain,
-    };
-    let options = &mut cli.options;
-    options.json |= options.is_json() || options.write_out.as_deref() == Some("json");
-    Ok(cli)
 }
 
 /// Also accepts shortened commands, and a command's flags before it. A line that parses as it is
@@ -170,123 +182,27 @@ fn try_parse_v3<T: Parser>(command: clap::Command, arguments: &[OsString]) -> Pa
     })
 }
 
-fn take_api_flag(arguments: &mut Vec<OsString>) -> Option<&'static str> {
-    let (mut position, mut found) = (1, None);
-    while let Some(argument) = arguments.get(position).filter(|it| *it != "--") {
-        let (value, words) = match argument.to_str().unwrap_or_default() {
-            "--api" | "-api" => (arguments.get(position + 1).and_then(|it| it.to_str()), 2),
-            text => (
-                text.strip_prefix("--api=").or(text.strip_prefix("-api=")),
-                1,
-            ),
-        };
-        match ["v2", "v3"].into_iter().find(|&api| Some(api) == value) {
-            Some(api) => {
-                found = Some(api);
-                arguments.drain(position..position + words);
-            }
-            None => position += 1,
-        }
-    }
-    found
-}
-
-/// Moves one of the [`V3Flags`] behind `--` if it stands where a v2 write has its value, and no
-/// other value follows. Releases up to 0.4.0 did not know these flags, and stored such a word.
-fn keep_flag_as_value(arguments: &mut Vec<OsString>) {
-    /// No real argument can contain this.
-    const MARK: &str = "\0";
-
-    let is_value = |&position: &usize| {
-        let mut marked = arguments.clone();
-        marked[position] = MARK.into();
-        let marked = go_flags::normalize(Cli::command(), marked.into_iter());
-        let matches = Cli::command()
-            .try_get_matches_from(marked)
-            .unwrap_or_default();
-        matches.subcommand().is_some_and(|(_, command)| {
-            let words = |id| command.try_get_raw(id).ok().flatten().into_iter().flatten();
-            words("value").chain(words("_surplus")).eq([MARK])
-        })
-    };
-    let end = arguments.iter().take_while(|it| *it != "--").count();
-    if V3Flags::are_among(arguments)
-        && let Some(position) = (1..end)
-            .filter(|&it| V3Flags::are_among(&arguments[it..=it]))
-            .find(is_value)
-    {
-        arguments.truncate(end);
-        let value = arguments.remove(position);
-        arguments.extend(["--".into(), value]);
-    }
-}
-
-/// Whether a line that is valid in both sets goes to v2 first.
-fn keeps_v2(v2: &Cli, selection: Selection, arguments: &[OsString]) -> bool {
-    match selection {
-        _ if V3Flags::are_among(arguments) => false,
-        Selection::None | Selection::V2 => true,
-        // Backup jobs that run `quoratectl snapshot` with `ETCDCTL_API=3` must keep getting
-        // quorate's file format, which the v2 form writes. Only a program named `etcdctl` switches
-        // to etcd's. A line with `--json`, or `-` for standard output, was not written for etcdctl,
-        // which has neither, so it stays with v2 too. Strict output exempts `--json`.
-        Selection::V3ByVariable => {
-            let is_snapshot = matches!(v2.command, Some(Command::Snapshot(_)));
-            let replaces_etcdctl = program_name() == "etcdctl"
-                && variable("SNAPSHOT_FORMAT").is_none_or(|it| it == "etcd")
-                && !arguments.iter().any(|it| it == "-");
-            is_snapshot && !replaces_etcdctl || v2.options.json && !selection.has_strict_output()
-        }
-        Selection::V3ByFlag => false,
-    }
-}
-
-/// Whether a line that only v2 accepts is still to be reported as a wrong v3 line.
-fn is_v3_mistake(v2: &Cli, v3: &clap::Error, selection: Selection) -> bool {
-    let Some(command) = v2.command.as_ref().filter(|_| selection.is_v3()) else {
-        return false;
-    };
-    let is_refused = match selection {
-        Selection::V3ByFlag => command.needs_v2(),
-        Selection::None | Selection::V2 | Selection::V3ByVariable => {
-            // v3 has no `--http3`, which must not choose the API any more than an output flag.
-            let is_strict = selection.has_strict_output() && v2.options.http3;
-            (program_name() == "etcdctl" || is_strict)
-                && command.is_from_etcdctl()
-                && command.needs_v2()
-        }
-    };
-    // v2's parser leaves it to the commands to report missing arguments.
-    is_refused || v3.kind() == ErrorKind::MissingRequiredArgument
-}
-
 fn is_help(error: &clap::Error) -> bool {
     !error.use_stderr() || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
 }
 
-/// Ranks an error by how far parsing got: an unknown subcommand, an unknown argument, or further.
-fn progress(error: &clap::Error) -> usize {
-    let early = [ErrorKind::InvalidSubcommand, ErrorKind::UnknownArgument];
-    let position = early.iter().position(|&kind| kind == error.kind());
-    position.unwrap_or(early.len())
-}
-
-fn usage_error(error: &clap::Error, is_v3: bool) -> Error {
-    Error::plain(error.to_string().trim_end()).with_exit(exit_code(error, is_v3))
-}
-
-fn exit_code(error: &clap::Error, is_v3: bool) -> u8 {
-    match (error.kind(), is_v3) {
+fn usage_error(error: &clap::Error, hint: Option<String>, is_v3: bool) -> Error {
+    let code = match (error.kind(), is_v3) {
         (ErrorKind::InvalidSubcommand, false) => exit::UNKNOWN_COMMAND,
         (ErrorKind::MissingRequiredArgument, true) => exit::v3::BAD_ARGUMENTS,
-        (ErrorKind::UnknownArgument, true) if !is_about_flag(error) => exit::v3::BAD_ARGUMENTS,
+        (_, true) if is_surplus(error) => exit::v3::BAD_ARGUMENTS,
         _ => exit::FAILURE,
-    }
+    };
+    let mut message = error.to_string().trim_end().to_owned();
+    message.extend(hint.map(|hint| format!("\nHint: {hint}")));
+    Error::plain(message).with_exit(code)
 }
 
-fn is_about_flag(error: &clap::Error) -> bool {
+/// Whether the line has an argument too many, rather than an unknown flag.
+fn is_surplus(error: &clap::Error) -> bool {
     let argument = error.get(ContextKind::InvalidArg);
-    argument.is_some_and(|argument| argument.to_string().starts_with('-'))
+    error.kind() == ErrorKind::UnknownArgument
+        && !argument.is_some_and(|argument| argument.to_string().starts_with('-'))
 }
 
 #[cfg(test)]
@@ -331,28 +247,28 @@ mod tests {
         line
     }
 
+    fn words(line: &str) -> Vec<OsString> {
+        line.split(' ').map(OsString::from).collect()
+    }
+
     #[test]
-    fn every_command_takes_w_json() {
-        let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
-        for line in lines(&Cli::command()).into_iter().map(completed) {
-            let cli = try_parse_v2(&words(&format!("{line} -w json")), Selection::V2, false);
-            let options = cli.expect(&line).options.with_environment(false);
-            let has_own_flag = line.contains("snapshot status");
-            assert!(options.is_json() || has_own_flag, "{line}");
-        }
-        for line in lines(&v3::Cli::command()).into_iter().map(completed) {
-            for flag in ["-w json", "-o json", "--json"] {
-                let command = output_flags::added_to_v3(v3::Cli::command());
-                try_parse_v3::<v3::Cli>(command, &words(&format!("{line} {flag}"))).expect(&line);
+    fn every_command_takes_every_output_flag() {
+        for flag in ["-w json", "-o json", "--json"] {
+            for line in lines(&Cli::command()).into_iter().map(completed) {
+                let cli = try_parse::<Cli>(Cli::command(), &words(&format!("{line} {flag}")));
+                let options = cli.expect(&line).options.with_environment(false);
+                assert!(options.is_json(), "{line}");
+            }
+            for line in lines(&v3::Cli::command()).into_iter().map(completed) {
+                let words = words(&format!("{line} {flag}"));
+                try_parse_v3::<v3::Cli>(v3::Cli::command(), &words).expect(&line);
             }
         }
     }
 
     #[test]
     fn the_api_flag_may_be_anywhere_before_a_command_to_run() {
-        let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
-        let mut arguments = words("c --api v2 lock --api=v3 --api x -- run --api v2");
-        assert_eq!(take_api_flag(&mut arguments), Some("v3"));
-        assert_eq!(arguments, words("c lock --api x -- run --api v2"));
+        let arguments = words("c --api v2 lock -api=v3 a -- run --api v2");
+        assert_eq!(api_flag(&arguments), Some(Api::V3));
     }
 }

@@ -1,9 +1,8 @@
 //! The connection flags that only etcdctl v3 has, for the commands outside `v3`.
 
-use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{Args, Command};
+use clap::Args;
 use quorate_client::parse_bool;
 
 use crate::options::{Options, parse_timeout, variable};
@@ -32,16 +31,6 @@ pub(crate) struct V3Flags {
 }
 
 impl V3Flags {
-    /// Whether a line has one of them, even with its default value. It was then written for v3.
-    pub(crate) fn are_among(arguments: &[OsString]) -> bool {
-        let own = Self::augment_args(Command::new(""));
-        let words = arguments.iter().take_while(|it| *it != "--");
-        let flags = words.filter_map(|it| it.to_str()?.strip_prefix('-')?.split('=').next());
-        flags
-            .map(|flag| Some(flag.trim_start_matches('-')))
-            .any(|name| own.get_arguments().any(|it| it.get_long() == name))
-    }
-
     /// Adds the flags to `options`, and with `reads_variables` also their variables. An invalid
     /// variable is ignored, because earlier releases did not read it for these commands.
     pub(crate) fn apply(self, options: &mut Options, reads_variables: bool) {

@@ -105,7 +105,7 @@ class ControlPlane:
 
     def voters(self):
         members = json.loads(self.first.etcdctl("member", "list", "--json"))["members"]
-        return sorted(it["name"] for it in members if not it.get("isLearner"))
+        return sorted(it.get("name", "") for it in members if not it.get("isLearner"))
 
 
 def init(plane):

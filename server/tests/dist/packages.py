@@ -212,7 +212,7 @@ def service_opens_what_root_has_restored(artifacts):
         data = service_directory()
         run(*client, "snapshot", "restore", backup, "--data-dir", data / directory)
         with service(image, data, directory) as url:
-            equal(run(*client, "--endpoints", url, "get", "/key").stdout, "value\n")
+            equal(run(*client, "--endpoints", url, "--api=v2", "get", "/key").stdout, "value\n")
 
 
 def lintian_finds_no_error(artifacts):

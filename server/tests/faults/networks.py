@@ -228,7 +228,8 @@ def crowded_leader(server):
     """Idle connections evict each other at its peer port, and clients keep its threads busy."""
     network = Network(server)
     idle = "for n in {1..200}; do exec {fd}<>/dev/tcp/127.0.0.1/2380; done; echo open; read"
-    load = [Path(server).with_name("quoratectl"), "bench", "get", "--local", "--duration=20s"]
+    load = [Path(server).with_name("quoratectl"), "--api=v2", "bench", "get", "--local"]
+    load += ["--duration=20s"]
     with (
         keeps_leader(network) as (leader, freeze),
         Process(*network.enter(leader), "bash", "-c", idle) as crowd,

@@ -244,7 +244,7 @@ async fn bodies_arrive_intact_or_are_refused() {
         &format!("\"{value}\""),
     );
     assert_eq!(
-        fixture.ctl(&server, "--http3 get /a").await,
+        fixture.ctl(&server, "--api v2 --http3 get /a").await,
         Ok(value + "\n")
     );
     fixture.ok(&server, "--http3 snapshot save @backup").await;
@@ -327,9 +327,14 @@ async fn certificates_identify_users_until_they_are_revoked() {
     fixture.fails(&server, anonymous, "certificate").await;
 
     // The load generator has its own TLS and login code.
-    fixture.fails(&server, "bench --requests=9", "401").await;
     fixture
-        .ok(&server, "-u root:rp bench --requests=9 --clients=2")
+        .fails(&server, "--api v2 bench --requests=9", "401")
+        .await;
+    fixture
+        .ok(
+            &server,
+            "--api v2 -u root:rp bench --requests=9 --clients=2",
+        )
         .await;
 
     // This is the serial number of alice's certificate.
@@ -359,9 +364,9 @@ async fn members_and_proxies_advertise_only_their_own_port() {
             [format!("h3=\":{}\"", server.address.port())]
         );
     }
-    fixture.ok(&tcp_proxy, "get /a").await;
+    fixture.ok(&tcp_proxy, "--api v2 get /a").await;
     assert!(fixture.alt_svc(&tcp_proxy).await.is_empty());
-    let get = "--http3 --timeout=300ms get /a";
+    let get = "--api v2 --http3 --timeout=300ms get /a";
     fixture.fails(&tcp_proxy, get, "runs with --http3").await;
 
     let client = fixture.connect(&proxy).await.expect("QUIC");

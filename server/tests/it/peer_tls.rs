@@ -135,8 +135,10 @@ async fn peer_tls_is_turned_on_and_off_one_member_at_a_time() {
             let url = format!("{scheme}://{}", cluster.peer_address(member));
             let status = cluster.get(member, "/admin/status").await.document();
             let id = status["id"].as_str().expect("an ID");
-            ctl.ok(&format!("--total-timeout=60s member update {id} {url}"))
-                .await;
+            ctl.ok(&format!(
+                "--api v2 --total-timeout=60s member update {id} {url}"
+            ))
+            .await;
             let mut flags = vec![format!("--listen-peer-urls={url}")];
             if scheme == "https" {
                 flags.extend(certificates.clone());

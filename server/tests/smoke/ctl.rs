@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::support::ctl::{Ctl, Running, output_of, with_cluster};
+use crate::support::ctl::{Ctl, Running, with_cluster};
 use crate::support::exit;
 use crate::support::programs::ctl_program;
 
@@ -48,26 +48,24 @@ async fn backup_scripts_for_etcdctl_v3_work() {
     etcdctl(&save).exits(0).await;
     assert!(ctl.ok(&status).await.contains(r#""format":"etcd""#));
     etcdctl("get /a").exits(0).await;
-    etcdctl("ls").exits(exit::FAILURE).await;
+    etcdctl("ls").exits(0).await;
 }
 
 #[tokio::test]
-async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
-    let (cluster, ctl) = with_cluster(1, &[]).await;
+async fn shared_commands_use_v3_unless_v2_is_selected() {
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
     assert_eq!(ctl.ok("put /a 1").await, "OK\n");
-    assert_eq!(ctl.ok("get /a").await, "1\n");
+    assert_eq!(ctl.ok("get /a --api v2").await, "1\n");
     assert_eq!(ctl.ok("get --prefix /a").await, "/a\n1\n");
-    assert_eq!(ctl.ok("get /a --api v3").await, "/a\n1\n");
+    assert_eq!(ctl.ok("get /a").await, "/a\n1\n");
     assert_eq!(ctl.ok("--limit 1 g /a").await, "/a\n1\n");
     assert_eq!(ctl.ok("compact 2").await, "compacted revision 2\n");
     assert_eq!(ctl.ok("set /b --hex").await, "--hex\n");
-    assert_eq!(ctl.ok("set /b --api=v2").await, "--api=v2\n");
-    assert!(ctl.ok("member list").await.contains("isLeader=true"));
     assert!(ctl.ok("member list -w table").await.contains("| started |"));
     ctl.fails("--api v2 put a b", UNKNOWN_COMMAND, "selects v2")
         .await;
-    ctl.rejects("--api v3 ls", "unrecognized subcommand").await;
-    ctl.fails("frob", UNKNOWN_COMMAND, "unrecognized subcommand")
+    ctl.rejects("--api v3 ls", "selects v3").await;
+    ctl.fails("--api v2 frob", UNKNOWN_COMMAND, "unrecognized subcommand")
         .await;
     ctl.fails("put", exit::v3::BAD_ARGUMENTS, "<KEY>").await;
     ctl.fails(
@@ -77,16 +75,4 @@ async fn released_commands_keep_using_v2_and_new_ones_use_v3() {
     )
     .await;
     ctl.ok("--api v3 status").await;
-
-    let with_variable =
-        async |arguments: &str| output_of(ctl.command(arguments).env("ETCDCTL_API", "3")).await;
-    assert_eq!(with_variable("get /a").await, "/a\n1\n");
-    assert_eq!(with_variable("set /a 2").await, "2\n");
-    assert!(with_variable("--json member list").await.contains("leader"));
-    let file = cluster.path("backup").display().to_string();
-    with_variable(&format!("snapshot save {file}")).await;
-    let status = format!("snapshot status {file}");
-    assert_eq!(ctl.json(&status).await["format"], "quorate");
-    ctl.ok(&format!("--api v3 snapshot save {file}")).await;
-    assert_eq!(ctl.json(&status).await["format"], "etcd");
 }

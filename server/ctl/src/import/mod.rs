@@ -34,7 +34,7 @@ use crate::doubts;
 use crate::error::{Error, Result};
 use crate::file_kind;
 use crate::follower::name_keys;
-use crate::options::{Options, Selection};
+use crate::options::{Api, Options};
 use crate::output::{self, errln, outln};
 use crate::policy::Policy;
 use crate::v2::subtree::contains;
@@ -128,14 +128,12 @@ impl Import {
         drop(text);
         let (mut nodes, mut keys) = (export.nodes, export.keys);
         // A file with only flat keys was exported through v3, and they may not be valid v2 paths.
-        let is_v3 =
-            options.selection == Selection::V3ByFlag || nodes.is_empty() && !keys.is_empty();
+        let is_v3 = options.api_flag == Some(Api::V3) || nodes.is_empty() && !keys.is_empty();
         let client = match is_v3 {
             true => None,
-            false => match Client::connect(&options.requiring_v2()).await {
-                Err(error) if error.is_needs_v3() => None,
-                client => Some(client?),
-            },
+            false if options.api == Api::V2 => Some(Client::connect(options).await?),
+            false => (Client::connect_unless_v3_only(options).await?)
+                .filter(|client| !client.is_v2_disabled()),
         };
         let (root, subtree) = if client.is_some() {
             let path = self.subtree()?;

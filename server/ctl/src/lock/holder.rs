@@ -1,26 +1,23 @@
-//! Acquires a lock, then runs a command and stops it if the lock is lost. One command may need two
-//! queues, v3 and then v2, to exclude the clients of both APIs.
+//! Acquires a lock, then runs a command and stops it if the lock is lost.
 
 use std::ffi::{OsStr, OsString};
-use std::future::pending;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::ExitStatusExt as _;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use futures_util::future::{join_all, select_all};
 use quorate_client::parse_duration;
 use rustix::process::Signal;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, Sleep, sleep, timeout_at};
+use tokio::time::{sleep, timeout_at};
 
 use super::contender::Contender;
 use super::queue::Queue;
 use super::ticket::Ticket;
-use crate::error::{Error, Result, UNAUTHORIZED, exit};
+use crate::error::{Error, Result, exit};
 use crate::job::Job;
 use crate::output::printable_bytes;
 use crate::signals::{self, Signals};
@@ -59,67 +56,39 @@ impl Limits {
 }
 
 impl Holder {
-    /// Acquires the lock of each queue, in order, and holds them all. The last one supplies the
-    /// fencing token. Without a command to run, calls `announce` with the first queue's contender.
+    /// Acquires the lock and holds it. Without a command to run, calls `announce`.
     pub(crate) async fn run(
         &self,
-        queues: &[Queue],
+        queue: &Queue,
         value: &[u8],
         announce: impl AsyncFnOnce(&Contender) -> Result<()>,
     ) -> Result<()> {
         let mut signals = Signals::new()?;
-        let mut tickets = Vec::new();
-        let mut result = self
-            .acquire_all(queues, value, &mut tickets, &mut signals)
-            .await;
-        if result.is_ok() {
-            result = match self.command.split_first() {
-                Some((program, arguments)) => {
-                    let mut command = Command::new(program);
-                    self.supervise(command.args(arguments), &tickets, &mut signals)
-                        .await
-                }
-                None => tokio::select! {
-                    // Only this process's exit tells the user of the loss, so skip the release.
-                    lost = hold_all(&tickets) => return Err(lost),
-                    Err(error) = announce(&tickets[0].contender) => Err(error),
-                    _ = signals.recv() => Ok(()),
-                },
-            };
-        }
-        join_all(tickets.iter().map(Ticket::release)).await;
-        result
-    }
-
-    async fn acquire_all<'a>(
-        &self,
-        queues: &'a [Queue],
-        value: &[u8],
-        tickets: &mut Vec<Ticket<'a>>,
-        signals: &mut Signals,
-    ) -> Result<()> {
-        let mut limit = pin!(sleep(self.limits.wait.unwrap_or(Duration::MAX)));
-        for queue in queues {
-            let acquired = tokio::select! {
-                acquired = self.acquire(queue, value, limit.as_mut(), signals) => acquired,
-                lost = hold_all(tickets) => Err(lost),
-            };
-            match acquired {
-                // A user who may not access the v2 queue cannot hold that lock elsewhere either.
-                Err(error) if !tickets.is_empty() && error.code() == Some(UNAUTHORIZED) => {}
-                acquired => tickets.push(acquired?),
+        let ticket = self.acquire(queue, value, &mut signals).await?;
+        let result = match self.command.split_first() {
+            Some((program, arguments)) => {
+                let mut command = Command::new(program);
+                self.supervise(command.args(arguments), &ticket, &mut signals)
+                    .await
             }
-        }
-        Ok(())
+            None => tokio::select! {
+                // Only this process's exit tells the user of the loss, so skip the release.
+                lost = hold(&ticket) => return Err(lost),
+                Err(error) = announce(&ticket.contender) => Err(error),
+                _ = signals.recv() => Ok(()),
+            },
+        };
+        ticket.release().await;
+        result
     }
 
     async fn acquire<'a>(
         &self,
         queue: &'a Queue,
         value: &[u8],
-        mut limit: Pin<&mut Sleep>,
         signals: &mut Signals,
     ) -> Result<Ticket<'a>> {
+        let mut limit = pin!(sleep(self.limits.wait.unwrap_or(Duration::MAX)));
         loop {
             let ticket = Ticket::join(queue, value, self.limits.ttl()).await?;
             // Give up only behind another contender, so that `--wait 0` can still take a free lock.
@@ -150,35 +119,32 @@ impl Holder {
     async fn supervise(
         &self,
         command: &mut Command,
-        tickets: &[Ticket<'_>],
+        ticket: &Ticket<'_>,
         signals: &mut Signals,
     ) -> Result<()> {
         // Catch and ignore Ctrl-Z, which would stop the renewals but not the command.
         let _suspend = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
-        for ticket in tickets {
-            let key = OsStr::from_bytes(&ticket.contender.key);
+        let key = OsStr::from_bytes(&ticket.contender.key);
+        command
+            .env("QUORATE_FENCING_TOKEN", ticket.contender.token.to_string())
+            .env("QUORATE_LOCK_KEY", key);
+        if matches!(ticket.queue, Queue::V3(_)) {
             command
-                .env("QUORATE_FENCING_TOKEN", ticket.contender.token.to_string())
-                .env("QUORATE_LOCK_KEY", key);
-            if matches!(ticket.queue, Queue::V3(_)) {
-                command
-                    .env("ETCD_LOCK_REV", ticket.acquired_at.get().to_string())
-                    .env("ETCD_LOCK_KEY", key);
-            }
+                .env("ETCD_LOCK_REV", ticket.acquired_at.get().to_string())
+                .env("ETCD_LOCK_KEY", key);
         }
         let mut job = Job::spawn(command, self.limits.foreground)?;
-        let mut hold = pin!(hold_all(tickets));
+        let mut holding = pin!(hold(ticket));
         let lost = loop {
             tokio::select! {
                 biased;
-                lost = &mut hold => break lost,
+                lost = &mut holding => break lost,
                 status = job.child.wait() => return propagate(status?),
                 signal = signals.recv() => job.signal(signal),
             }
         };
         job.signal(Signal::TERM);
-        let deadline = tickets.iter().map(Ticket::kill_deadline).min();
-        let exit = timeout_at(deadline.unwrap_or_else(Instant::now), job.child.wait());
+        let exit = timeout_at(ticket.kill_deadline(), job.child.wait());
         if exit.await.is_err() {
             job.signal(Signal::KILL);
             job.child.wait().await?;
@@ -187,12 +153,9 @@ impl Holder {
     }
 }
 
-async fn hold_all(tickets: &[Ticket<'_>]) -> Error {
-    if tickets.is_empty() {
-        return pending().await;
-    }
-    let (reason, position, _) = select_all(tickets.iter().map(|it| Box::pin(it.hold()))).await;
-    let key = printable_bytes(&tickets[position].contender.key);
+async fn hold(ticket: &Ticket<'_>) -> Error {
+    let reason = ticket.hold().await;
+    let key = printable_bytes(&ticket.contender.key);
     Error::new(format!("lost the lock {key}: {reason}")).with_exit(exit::LOCK_LOST)
 }
 

@@ -4,7 +4,7 @@ mod contender;
 mod holder;
 mod queue;
 mod ticket;
-pub(crate) mod v2;
+mod v2;
 pub(crate) mod v3;
 
 use clap::Args;
@@ -67,7 +67,7 @@ impl Elect {
     }
 }
 
-pub(crate) fn directory(parent: &str, name: &str) -> Option<String> {
+fn directory(parent: &str, name: &str) -> Option<String> {
     match name {
         _ if name.trim_matches('/').is_empty() => None,
         _ if name.starts_with('/') => Some(name.to_owned()),
@@ -93,7 +93,7 @@ async fn hold(queue: v2::Queue, value: &str, holder: &Holder, options: &Options)
         Ok(())
     };
     holder
-        .run(&[Queue::V2(queue)], value.as_bytes(), announce)
+        .run(&Queue::V2(queue), value.as_bytes(), announce)
         .await
 }
 

@@ -23,14 +23,6 @@ impl Queue {
         Self { client, directory }
     }
 
-    pub(crate) async fn exists(&self) -> Result<bool> {
-        match self.client.keys(self.listing()).await {
-            Ok(listing) => Ok(listing.node.dir),
-            Err(error) if error.code().is_some() && !error.is_transient() => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
     pub(super) async fn join(&self, value: &[u8], ttl: Duration) -> Result<Contender> {
         let request = Request::key(Method::POST, &self.directory)
             .query("ttl", ttl.as_secs())

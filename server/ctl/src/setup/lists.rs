@@ -13,7 +13,6 @@ use super::folders::{CONFIGURATION, Configuration, Folder, hosts};
 use crate::doubts;
 use crate::error::{Error, Result};
 use crate::output::double_quoted;
-use crate::output_flags::V3_EXPORTS;
 
 /// Marks the file of a standby. It is a comment because released servers refuse an unknown key.
 pub(crate) const STANDBY_COMMENT: &str = "# A standby: after a restore, add this member again.";
@@ -143,7 +142,6 @@ quorate_folder={folder}
 if [ -n "${{BASH_SOURCE:-}}${{ZSH_VERSION:-}}" ]; then
     quorate_folder=$(dirname "$(realpath "${{BASH_SOURCE:-$0}}")")
 fi
-{V3_EXPORTS}
 {endpoints}
 export ETCDCTL_CACERT="$quorate_folder/client-ca.crt"
 export ETCDCTL_CERT="$quorate_folder/client.crt"

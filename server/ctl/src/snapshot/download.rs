@@ -48,8 +48,9 @@ async fn open(client: &Client, request: Request) -> Result<Download> {
         }),
         Err(error) if error.is_transient() => Err(error),
         Err(error) => Err(Error::new(format!(
-            "the server refused the backup: {error}. It must be a current quorate, and with \
-             authentication enabled, --username must have the root role"
+            "the server refused the backup: {error}. It must be a current quorate (from etcd, \
+             use `snapshot save --format etcd`), and with authentication enabled, --username \
+             must have the root role"
         ))),
     }
 }

@@ -1,17 +1,18 @@
-//! `snapshot save`, `status`, `restore` and `convert`.
+//! `snapshot save`, `restore` and `convert`. `status` has etcdctl's formats, so it is in `v3`.
 
 mod configuration;
 pub(crate) mod convert;
+mod destination;
 pub(crate) mod download;
 pub(crate) mod input;
 mod ownership;
 pub(crate) mod restore;
 pub(crate) mod save;
+mod save_etcd;
 mod stdin;
 pub(crate) mod summary;
 
 use clap::Subcommand;
-use summary::Summary;
 
 use crate::error::Result;
 use crate::options::Options;
@@ -20,14 +21,6 @@ use crate::options::Options;
 pub(crate) enum Command {
     /// Save a consistent backup of a running cluster, or what one member holds
     Save(save::Save),
-    /// Verify a backup or an etcd snapshot, and show what it holds
-    Status {
-        #[command(flatten)]
-        input: input::InputFile,
-        /// Output format, as in etcdctl v3
-        #[arg(long, short, value_name = "FORMAT", value_parser = ["simple", "table", "json"])]
-        write_out: Option<String>,
-    },
     /// Create the data directory of one member of a new cluster from a backup or an etcd snapshot
     Restore(Box<restore::Restore>),
     /// Convert a backup to an etcd snapshot, or the reverse
@@ -38,11 +31,6 @@ impl Command {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         match self {
             Self::Save(save) => save.run(options).await,
-            Self::Status { input, write_out } => {
-                let json = options.is_json() || write_out.is_some_and(|format| format == "json");
-                Summary::of_input(&input)?.print(json);
-                Ok(())
-            }
             Self::Restore(restore) => restore.run(options).await,
             Self::Convert(convert) => convert.run(options),
         }

@@ -2,31 +2,42 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
-use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use quorate_backup::etcd::{CONVERTED, DIRECTORY_BACKUP};
 use quorate_backup::format::{self, Reader};
 use quorate_runtime::{is_formatted, read_maybe_running, read_stopped};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
-use super::download;
+use super::destination::{Destination, warn_unconfirmed};
 use super::summary::Summary;
-use crate::atomic_file::{AtomicFile, in_file};
+use super::{download, save_etcd};
+use crate::atomic_file::in_file;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::options::{Options, path_or_empty};
+use crate::options::{Options, path_or_empty, variable};
 use crate::output::errln;
+use crate::program::program_name;
 use crate::signals::Signals;
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Quorate,
+    Etcd,
+}
 
 #[derive(Args)]
 pub(crate) struct Save {
     /// The file to write; `-` is standard output
     file: PathBuf,
+    /// The file's format [default: QUORATECTL_SNAPSHOT_FORMAT, or else etcd under the name etcdctl
+    /// and quorate otherwise]
+    #[arg(long)]
+    format: Option<Format>,
     /// If the member at --endpoints has no quorum, save what it holds, and report its age
     #[arg(long)]
     allow_stale: bool,
@@ -69,6 +80,7 @@ impl DirectoryBackup {
         fs::create_dir_all(file.with_file_name("")).map_err(in_file(&backup_dir))?;
         let save = Save {
             file,
+            format: Some(Format::Quorate),
             allow_stale: false,
             data_dir: Some(data_dir),
             may_be_running: true,
@@ -78,34 +90,67 @@ impl DirectoryBackup {
 }
 
 impl Save {
-    pub(super) async fn run(self, options: &Options) -> Result<()> {
-        let is_piped = self.file.as_os_str() == "-";
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        let is_piped = Destination::is_stdout(&self.file);
         if is_piped && io::stdout().is_terminal() {
             return Err(Error::new(
                 "a backup is binary; redirect standard output, or name a file",
             ));
         }
+        let format = self.chosen_format()?;
+        if self.data_dir.is_some() {
+            if format == Some(Format::Etcd) {
+                return Err(Error::new(
+                    "--data-dir saves only quorate's format; pass --format quorate, and then run \
+                     `quoratectl snapshot convert`",
+                ));
+            }
+            return self.save_backup(None, options).await;
+        }
+        let mut connecting = options.clone();
+        // The members' states differ, so only those that the user named may respond.
+        connecting.no_sync |= self.allow_stale;
         // Connect first: Ctrl-C must still be able to end a prompt for the password.
-        let download = match self.data_dir {
-            Some(_) => None,
-            None => Some(self.request(options).await?),
+        let client = match format {
+            Some(Format::Quorate) => Some(Client::connect(&connecting).await?),
+            Some(Format::Etcd) => None,
+            None if program_name() == "etcdctl" => None,
+            // An etcd that serves only gRPC has only its own format.
+            None => Client::connect_unless_v3_only(&connecting).await?,
         };
+        match client {
+            Some(client) => {
+                let download = self.request(&client).await?;
+                self.save_backup(Some(download), options).await
+            }
+            None => save_etcd::save(&self.file, format.is_some(), options).await,
+        }
+    }
+
+    fn chosen_format(&self) -> Result<Option<Format>> {
+        let (None, Some(text)) = (self.format, variable("SNAPSHOT_FORMAT")) else {
+            return Ok(self.format);
+        };
+        Format::from_str(&text, false).map(Some).map_err(|_| {
+            Error::new(format!(
+                "invalid QUORATECTL_SNAPSHOT_FORMAT {text:?}: use quorate or etcd"
+            ))
+        })
+    }
+
+    /// Writes quorate's format, from `download` or else from the data directory.
+    async fn save_backup(
+        &self,
+        download: Option<download::Download>,
+        options: &Options,
+    ) -> Result<()> {
         let mut signals = Signals::new()?;
-        let file = (!is_piped)
-            .then(|| AtomicFile::create(&self.file))
-            .transpose()?;
-        let output = match &file {
-            Some(file) => file.temporary.reopen()?,
-            None => io::stdout().as_fd().try_clone_to_owned()?.into(),
-        };
+        let destination = Destination::create(&self.file)?;
+        let output = destination.writer()?;
         let save = async {
             let Some(mut download) = download else {
                 let data_dir = self.data_dir.clone().unwrap_or_default();
-                // The system's temporary directory is often small.
-                let scratch = match &file {
-                    Some(file) => file.temporary.path().with_file_name("."),
-                    None => std::env::temp_dir(),
-                };
+                let scratch = destination.scratch();
                 return read_directory(data_dir, self.may_be_running, &scratch, output).await;
             };
             let age = download.age;
@@ -120,28 +165,25 @@ impl Save {
         let path = self.file.display();
         let failed = |error| Error::new(format!("cannot save {path}: {error}"));
         let (mut summary, age) = saved.map_err(failed)?;
-        file.map(AtomicFile::commit).transpose()?;
+        destination.commit()?;
         // A state that no quorum has confirmed is not reported to the members as a backup.
         match age {
             Some(age) => warn_unconfirmed(age),
             None => crate::client::confirm_save(options).await,
         }
         summary.age_seconds = age.map(|age| age.as_secs());
-        if !is_piped {
+        if !Destination::is_stdout(&self.file) {
             errln!("Snapshot saved at {path}");
             summary.print(options.is_json());
         }
         Ok(())
     }
 
-    async fn request(&self, options: &Options) -> Result<download::Download> {
+    async fn request(&self, client: &Client) -> Result<download::Download> {
         if self.allow_stale {
-            // The members' states differ, so only those that the user named may respond.
-            let mut options = options.clone();
-            options.no_sync = true;
-            return download::start_stale(&Client::connect(&options).await?).await;
+            return download::start_stale(client).await;
         }
-        let download = download::start(&Client::connect(options).await?).await;
+        let download = download::start(client).await;
         download.map_err(|error| match error.is_transient() {
             true => Error::unavailable(format!(
                 "{error}\nHint: without a quorum, --allow-stale saves what one member holds"
@@ -149,14 +191,6 @@ impl Save {
             false => error,
         })
     }
-}
-
-pub(crate) fn warn_unconfirmed(age: Duration) {
-    errln!(
-        "Warning: this is one member's state from {} ago, not confirmed by a quorum. It may lack \
-         acknowledged writes; use the member with the highest index",
-        time::Duration::seconds(age.as_secs().try_into().unwrap_or(i64::MAX))
-    );
 }
 
 async fn read_directory(

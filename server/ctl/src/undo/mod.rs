@@ -135,8 +135,8 @@ impl Undo {
                 // Kubernetes uses only v3, so the note would be pointless for its objects.
                 if let (Err(error), Controllers::Irrelevant) = (marked_as_v2, controllers) {
                     errln!(
-                        "Note: the restored keys count as v3's ({error}). If v2 clients without \
-                         credentials need them, a later `auth enable` needs --api v2"
+                        "Note: the restored keys count as v3's ({error}). To mark them as v2's, \
+                         write them again through v2"
                     );
                 }
                 // Kubernetes may have deleted more volumes during the writes.

@@ -1,10 +1,8 @@
 //! Marks restored keys as written by v2 again, if that API had written them all.
 //!
-//! An undo writes through v3, and each key records which API wrote it last. If `auth enable` finds
-//! keys that v3 wrote, it refuses guests, so an undo could lock out the guests of a cluster that
-//! uses only v2. A v2 refresh corrects the record without notifying v2 watchers.
-//!
-//! A key that wrongly counts as v2's would be open to guests. So the keys stay v3's unless the
+//! An undo writes through v3, and each key records which API wrote it last. The record decides
+//! whether a v3 put below a key needs permission for that key, and what an etcd snapshot reports as
+//! lost. A v2 refresh corrects it without notifying v2 watchers. The keys stay v3's unless the
 //! backup or the history records that v2 wrote every restored value.
 
 use std::collections::BTreeSet;

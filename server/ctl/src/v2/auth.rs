@@ -4,10 +4,10 @@ use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::{guests, role_ranges};
+use super::role_ranges;
 use crate::client::{Client, Request};
 use crate::error::{Error, Result, required};
-use crate::options::{Options, Selection};
+use crate::options::Options;
 use crate::output::errln;
 use crate::request::clean_path;
 
@@ -278,36 +278,18 @@ impl Permission {
 }
 
 impl AuthCommand {
-    pub(crate) async fn run(self, options: &Options, is_etcdctl: bool) -> Result<()> {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
         let (method, confirmation) = match self {
             Self::Enable => (Method::PUT, "Authentication Enabled"),
             Self::Disable => (Method::DELETE, "Authentication Disabled"),
         };
         let client = Client::connect(options).await?;
-        let may_mean_v3 = matches!(self, Self::Enable) && options.selection != Selection::V2;
-        if may_mean_v3 && let Some(reason) = guests::reason_to_refuse(&client, is_etcdctl).await? {
-            if options.v3_fallback.is_none() || options.json {
-                return Err(Error::new(format!(
-                    "{reason}; pass --api v3 to refuse guests, or --api v2 to admit them"
-                )));
-            }
-            errln!("Note: using v3, because {reason}; `--api v2 auth enable` admits guests");
-            return Err(Error::needs_v3());
-        }
         let request = Request::new(method, "/v2/auth/enable");
         client.execute(request).await?;
         options.print(
             confirmation,
             &json!({ "enabled": matches!(self, Self::Enable) }),
         );
-        if may_mean_v3 && client.is_quorate() {
-            errln!(
-                "Note: v2 clients without credentials keep the permissions of the role guest, also \
-                 for keys that v3 writes later; `--api v3 auth enable` refuses them"
-            );
-        } else if may_mean_v3 {
-            errln!("Note: this covers only etcd's v2 keys; for v3's, run `--api v3 auth enable`");
-        }
         Ok(())
     }
 }

@@ -1,7 +1,6 @@
 //! etcdctl's commands for keys and directories.
 
 use std::ffi::OsString;
-use std::io::{self, Read as _};
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -11,7 +10,8 @@ use quorate_client::v3::KeyRange;
 use crate::client::{Client, Request};
 use crate::error::{Error, Result, required};
 use crate::event::{Event, Node};
-use crate::options::{Format, Options, Selection};
+use crate::input;
+use crate::options::{Format, Options};
 use crate::output::{self, outln};
 
 #[derive(Subcommand)]
@@ -88,9 +88,6 @@ pub(crate) enum Command {
 pub(crate) struct Key {
     /// Path of the key or directory
     key: Option<String>,
-    // etcdctl ignores surplus arguments. In v3, the first is the end of a range.
-    #[arg(hide = true)]
-    surplus: Vec<OsString>,
 }
 
 #[derive(Args)]
@@ -113,8 +110,6 @@ pub(crate) struct Write {
     /// The value [default: standard input]
     #[arg(allow_hyphen_values = true)]
     value: Option<OsString>,
-    #[arg(hide = true)]
-    _surplus: Vec<OsString>,
     /// Time to live in seconds; 0 means none
     #[arg(long, default_value_t = 0)]
     ttl: i64,
@@ -132,16 +127,7 @@ pub(crate) struct Directory {
 impl Command {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         let client = Client::connect(options).await?;
-        let event = match (client.keys(self.request()?).await, &self) {
-            (Err(error), Self::Get { key, .. })
-                if error.code().is_some()
-                    && !error.is_transient()
-                    && key.is_in_v3(&client).await =>
-            {
-                return Err(Error::needs_v3());
-            }
-            (result, _) => result?,
-        };
+        let event = client.keys(self.request()?).await?;
         if matches!(self, Self::Get { .. }) && event.node.dir {
             return Err(Error::plain(format!("{}: is a directory", event.node.key)));
         }
@@ -217,28 +203,6 @@ impl Key {
     pub(crate) fn path(&self) -> Result<&str> {
         required(self.key.as_deref(), "key required")
     }
-
-    /// Whether the same line would find a key in v3, which has keys that v2 cannot name.
-    async fn is_in_v3(&self, client: &Client) -> bool {
-        let options = client.options();
-        let is_open_to_v3 = options.selection == Selection::None && options.v3_fallback.is_some();
-        let Some(key) = self
-            .key
-            .as_ref()
-            .filter(|_| is_open_to_v3 && client.is_quorate())
-        else {
-            return false;
-        };
-        let mut request = KeyRange::single(key.as_bytes()).request();
-        request.count_only = true;
-        if let Some(end) = self.surplus.first() {
-            request.range_end = end.as_encoded_bytes().to_vec().into();
-        }
-        let Ok(v3) = options.v3_client().await else {
-            return false;
-        };
-        v3.call(request).await.is_ok_and(|it| it.count > 0)
-    }
 }
 
 impl Read {
@@ -259,8 +223,8 @@ impl Write {
         if let Some(value) = &self.value {
             return Ok(request.form("value", value.as_encoded_bytes()));
         }
-        let mut value = Vec::new();
-        if io::stdin().read_to_end(&mut value)? == 0 {
+        let value = input::value(input::REQUEST_BYTES_MAX)?;
+        if value.is_empty() {
             return Err(Error::new("value required"));
         }
         Ok(request.form("value", value))

@@ -1,7 +1,6 @@
 //! etcdctl's v2 commands, and the subtree reads and watches that other commands make through v2.
 
 pub(crate) mod auth;
-mod guests;
 pub(crate) mod health;
 pub(crate) mod keys;
 mod role_ranges;

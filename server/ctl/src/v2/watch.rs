@@ -10,7 +10,7 @@ use super::watcher::Watcher;
 use crate::client::Client;
 use crate::doubts;
 use crate::error::{Error, Result};
-use crate::options::{Options, Selection};
+use crate::options::Options;
 use crate::output::{errln, outln};
 use crate::signals;
 
@@ -51,12 +51,6 @@ impl Scope {
     async fn watch(&self, key: &str, options: &Options) -> Result<Watcher> {
         doubts::warn_of_pattern(key.as_bytes());
         let client = Client::connect(options).await?;
-        if options.selection == Selection::None && client.is_quorate() && !key.starts_with('/') {
-            errln!(
-                "Note: this watches /{key} through v2. To see `put {key}`, use `--api v3 watch`, \
-                 or set ETCDCTL_API=3."
-            );
-        }
         // Interrupting a watch counts as success, even while it is blocked on a full pipe.
         let mut interrupts = signals::interrupts()?;
         tokio::spawn(async move {

@@ -13,6 +13,7 @@ use super::input::Keys;
 use super::print::{Format, Printer, Response, Text, go};
 use crate::doubts;
 use crate::error::{Error, Result};
+use crate::input;
 use crate::options::Options;
 use crate::output::outln;
 
@@ -112,11 +113,7 @@ impl Prompt {
         // Read the password of `--user` before the new one.
         options.credentials()?;
         if self.interactive == Some(false) {
-            return Ok(std::io::stdin()
-                .lines()
-                .next()
-                .transpose()?
-                .unwrap_or_default());
+            return Ok(input::short_line()?.unwrap_or_default());
         }
         let password = options.read_password(&format!("Password of {name}: "))?;
         if password.is_empty() {

@@ -1,6 +1,5 @@
 //! etcdctl v3's global flags and variables, and the client and printer that they describe.
 
-use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,12 +9,11 @@ use quorate_client::v3::{Client, Rpc};
 use serde::Serialize;
 
 use super::print::{Format, Printer};
-use crate::error::{Error, Result, exit};
-use crate::options::{
-    self, Options, Selection, parse_timeout, path_or_empty, socket_endpoint, variable,
-};
+use crate::error::{Error, Result};
+use crate::input::REQUEST_BYTES_MAX;
+use crate::options::{self, Api, Options, parse_timeout, path_or_empty, socket_endpoint, variable};
 use crate::output::{self, outln};
-use crate::program::OutputVersion;
+use crate::program::{OutputVersion, program_name};
 use crate::v3_flags::PING_INTERVAL_MIN;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
@@ -23,9 +21,9 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 #[derive(Args, Clone, Default)]
 #[command(next_help_heading = "Global options")]
 pub(super) struct Globals {
-    /// The API to use; also ETCDCTL_API [default: v2 if the line is valid there and v2 is served]
-    #[arg(id = "api", long = "api", global = true, value_parser = ["v2", "v3"])]
-    _api: Option<String>,
+    /// The API for commands that both have [default: ETCDCTL_API, or else v3]
+    #[arg(id = "api", long = "api", global = true, value_name = "API")]
+    _api: Option<Api>,
     /// Comma-separated client URLs or HOST:PORT [default: 127.0.0.1:2379]
     #[arg(long, global = true, value_name = "URLS")]
     pub(super) endpoints: Vec<String>,
@@ -41,9 +39,10 @@ pub(super) struct Globals {
     insecure_discovery: Option<bool>,
     /// Output format of v3 commands: simple, json, fields, table or protobuf
     #[arg(long, short, global = true, value_name = "FORMAT")]
+    #[arg(alias = "output", short_alias = 'o')]
     pub(super) write_out: Option<String>,
     #[arg(long, global = true, hide = true)]
-    json: bool,
+    pub(super) json: bool,
     /// Print v3 keys and values in hexadecimal
     #[arg(long, global = true)]
     hex: bool,
@@ -76,14 +75,14 @@ pub(super) struct Globals {
     /// A token to use in v3 instead of --user
     #[arg(long, global = true, value_name = "TOKEN")]
     auth_jwt_token: Option<String>,
-    // Scripts raise these limits of etcdctl, which quoratectl does not have.
+    // Scripts raise these limits of etcdctl. Here the first only lets more input be read.
     #[arg(
         id = "max_request",
         long = "max-request-bytes",
         global = true,
         hide = true
     )]
-    _max_request: Option<u64>,
+    max_request: Option<u64>,
     #[arg(id = "max_recv", long = "max-recv-bytes", global = true, hide = true)]
     _max_recv: Option<u64>,
     /// Time to wait for a connection to one member [default: 2s]
@@ -112,6 +111,8 @@ pub(super) struct Context {
     pub(super) printer: Printer,
     /// The endpoints as the user wrote them. Empty with DNS discovery.
     pub(super) names: Vec<String>,
+    /// The largest value to read from standard input.
+    pub(super) request_bytes_max: u64,
 }
 
 impl Globals {
@@ -185,7 +186,6 @@ impl Globals {
             discovery_srv_name: self.discovery_srv_name,
             insecure_discovery: self.insecure_discovery.unwrap_or(true),
             no_sync: true,
-            json: self.json,
             ca_file: self.ca_file,
             cert_file: self.cert_file,
             key_file: self.key_file,
@@ -212,9 +212,13 @@ impl Globals {
             true => Format::Json,
             false => Format::parse(self.write_out.as_deref().unwrap_or("simple"))?,
         };
+        // Under its name, etcdctl's flag prints what etcdctl does, which for some commands is text.
+        if self.json || format == Format::Json && program_name() == "quoratectl" {
+            (options.output, options.json) = (options::Format::Json, true);
+        }
         let printer = Printer {
             format,
-            is_only_json: false,
+            is_only_json: options.json,
             hex: self.hex,
             version: OutputVersion::current()?,
         };
@@ -222,6 +226,7 @@ impl Globals {
             options,
             printer,
             names,
+            request_bytes_max: self.max_request.unwrap_or(0).max(REQUEST_BYTES_MAX),
         })
     }
 }
@@ -240,16 +245,6 @@ fn parsed<T>(
 }
 
 impl Context {
-    /// Afterwards, [`Options::is_json`] tells whether to print JSON even where etcdctl does not.
-    pub(super) fn select(&mut self, selection: Selection) {
-        self.options.selection = selection;
-        if selection.has_strict_output() && self.printer.format == Format::Json {
-            self.options.output = options::Format::Json;
-            self.options.json = true;
-            self.printer.is_only_json = true;
-        }
-    }
-
     /// Prints a result for which etcdctl has only text.
     pub(super) fn report(&self, text: &str, json: &impl Serialize) {
         if self.options.is_json() {
@@ -260,26 +255,11 @@ impl Context {
     }
 
     pub(super) async fn client(&self) -> Result<Client> {
-        let options = &self.options;
-        for path in [&options.ca_file, &options.cert_file, &options.key_file] {
-            // Report an unreadable file early. Skip pipes, because opening one would consume it.
-            if let Some(path) = path
-                .as_ref()
-                .filter(|path| path.is_file() || !path.exists())
-                && let Err(error) = File::open(path)
-            {
-                return Err(Error::bad_arguments(format!("{}: {error}", path.display())));
-            }
-        }
-        let client = options.v3_client().await;
-        client.map_err(|error| error.with_exit(exit::v3::BAD_ARGUMENTS))
+        self.options.v3_checked().await
     }
 
     pub(super) async fn connect(&self) -> Result<Client> {
-        let client = self.client().await?;
-        let login = client.log_in().await;
-        login.map_err(|error| Error::from(error).with_exit(exit::NO_CONNECTION))?;
-        Ok(client)
+        self.options.v3_logged_in().await
     }
 
     pub(super) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response> {

@@ -23,7 +23,10 @@ pub(crate) struct Etcdutl {
     /// Output format: simple, json, fields or table
     #[arg(long, short, global = true, value_name = "FORMAT")]
     #[arg(default_value = "simple")]
+    #[arg(alias = "output", short_alias = 'o')]
     write_out: String,
+    #[arg(long, global = true, hide = true)]
+    json: bool,
     // The wait for the lock on etcd's database, which no command here takes.
     #[arg(id = "timeout", long = "timeout", global = true, hide = true)]
     _timeout: Option<String>,
@@ -85,6 +88,7 @@ impl Etcdutl {
         };
         let mut globals = Globals::default();
         globals.write_out = Some(self.write_out);
+        globals.json = self.json;
         Ok(Some(Cli { command, globals }))
     }
 }

@@ -1,7 +1,7 @@
 //! Parses numbers, ranges and the lines that `txn` and `watch -i` read.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, BufRead as _};
+use std::io::{self, BufRead as _, Read as _, StdinLock, Take};
 use std::num::{IntErrorKind, ParseIntError};
 use std::os::unix::ffi::OsStringExt as _;
 
@@ -10,7 +10,7 @@ use quorate_client::v3::KeyRange;
 
 use super::print::go;
 use crate::error::{Error, Result};
-use crate::go_flags;
+use crate::{go_flags, input};
 
 /// Parses a signed number. The error is worded as in etcdctl.
 pub(super) fn integer(text: &str, radix: u32) -> std::result::Result<i64, String> {
@@ -36,7 +36,7 @@ pub(super) struct Keys {
     pub(super) range_end: Option<OsString>,
     /// Select the keys that start with KEY
     #[arg(long)]
-    prefix: bool,
+    pub(super) prefix: bool,
     /// Select KEY and all greater keys
     #[arg(long)]
     from_key: bool,
@@ -61,12 +61,33 @@ impl Keys {
     }
 }
 
-/// Reads a line of standard input, without surrounding space. `None` at the end of the input, also
-/// in the middle of a line, which may have been cut off.
-pub(super) fn read_line() -> io::Result<Option<Vec<u8>>> {
-    let mut line = Vec::new();
-    io::stdin().lock().read_until(b'\n', &mut line)?;
-    Ok(line.ends_with(b"\n").then(|| line.trim_ascii().to_vec()))
+/// Standard input, limited to the text of one request.
+pub(super) struct RequestText {
+    input: Take<StdinLock<'static>>,
+    bytes_max: u64,
+}
+
+impl RequestText {
+    pub(super) fn new(request_bytes_max: u64) -> Self {
+        // A quoted byte can take four characters, as in `\xff`.
+        let bytes_max = request_bytes_max.saturating_mul(4);
+        let input = io::stdin().lock().take(bytes_max);
+        Self { input, bytes_max }
+    }
+
+    /// Appends a line to `text`. Returns false at the end of the input, also in the middle of a
+    /// line, which may have been cut off and is left out.
+    pub(super) fn read_line(&mut self, text: &mut Vec<u8>) -> Result<bool> {
+        let start = text.len();
+        if self.input.read_until(b'\n', text)? > 0 && text.last() == Some(&b'\n') {
+            return Ok(true);
+        }
+        text.truncate(start);
+        match self.input.limit() {
+            0 => Err(input::too_large(self.bytes_max)),
+            _ => Ok(false),
+        }
+    }
 }
 
 /// Parses a line as a command. Words may be Go string literals, or in single quotes.

@@ -1,10 +1,10 @@
 //! `put`, `get`, `del` and `compaction`.
 
 use std::ffi::OsString;
-use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
 
 use clap::{Args, Subcommand};
+use quorate_client::v3::{Client, KeyRange};
 use quorate_proto as pb;
 use quorate_proto::range_request::{SortOrder, SortTarget};
 use serde_json::json;
@@ -15,7 +15,9 @@ use super::long_calls;
 use super::print::{Format, Printer, Text, unsupported};
 use crate::doubts;
 use crate::error::{Error, Result};
-use crate::output::errln;
+use crate::input;
+use crate::output::{errln, printable_bytes};
+use crate::request::clean_path;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -33,8 +35,6 @@ pub(super) struct Put {
     key: OsString,
     /// The value; put `--` before one that starts with a dash [default: standard input]
     pub(super) value: Option<OsString>,
-    #[command(flatten)]
-    surplus: Surplus,
     /// Attach the key to this lease, in hexadecimal
     #[arg(
         long,
@@ -58,8 +58,6 @@ pub(super) struct Put {
 pub(super) struct Get {
     #[command(flatten)]
     keys: Keys,
-    #[command(flatten)]
-    surplus: Surplus,
     /// `l` for a linearizable read, or `s` for the member's state, which may be stale
     #[arg(long, value_name = "l|s", default_value = "l")]
     consistency: String,
@@ -113,13 +111,6 @@ pub(super) struct Del {
     range: bool,
 }
 
-/// Arguments that etcdctl ignores.
-#[derive(Args)]
-struct Surplus {
-    #[arg(hide = true)]
-    surplus: Vec<OsString>,
-}
-
 #[derive(Args)]
 pub(super) struct Compaction {
     /// The oldest revision to keep
@@ -138,8 +129,7 @@ impl Command {
                 // A password on standard input comes before the value.
                 context.options.credentials()?;
                 if put.value.is_none() && !put.ignore_value {
-                    let mut value = Vec::new();
-                    io::stdin().read_to_end(&mut value)?;
+                    let value = input::value(context.request_bytes_max)?;
                     put.value = (!value.is_empty()).then(|| OsString::from_vec(value));
                 }
                 let response = context.call(put.request()?).await?;
@@ -163,6 +153,7 @@ impl Command {
                 };
                 if response.count == 0 {
                     doubts::warn_of_pattern(get.keys.key.as_encoded_bytes());
+                    mention_v2_path(client, &get.keys).await;
                 }
                 match get.print_value_only {
                     true => {
@@ -173,9 +164,11 @@ impl Command {
             }
             Self::Del(del) => {
                 let request = del.request()?;
-                let response = long_calls::delete(&context.connect().await?, request).await?;
+                let client = context.connect().await?;
+                let response = long_calls::delete(&client, request).await?;
                 if response.deleted == 0 {
                     doubts::warn_of_pattern(del.keys.key.as_encoded_bytes());
+                    mention_v2_path(client, &del.keys).await;
                 }
                 print_delete(printer, &response);
             }
@@ -195,7 +188,6 @@ impl Put {
         let lease = integer(&self.lease, 16).map_err(|error| {
             Error::bad_arguments(format!("bad lease ID ({error}), expecting ID in Hex"))
         })?;
-        self.surplus.warn();
         Ok(pb::PutRequest {
             key: self.key.into_vec().into(),
             value: self.value.unwrap_or_default().into_vec().into(),
@@ -234,7 +226,6 @@ impl Get {
             "DESCEND" => SortOrder::Descend,
             _ => return Err(unsupported(format!("bad sort order {order}"))),
         };
-        self.surplus.warn();
         Ok(pb::RangeRequest {
             limit: self.limit,
             revision: self.rev,
@@ -261,14 +252,6 @@ impl Del {
     }
 }
 
-impl Surplus {
-    fn warn(&self) {
-        if let Some(first) = self.surplus.first() {
-            errln!("Warning: ignoring {first:?} and any later arguments; is a quote missing?");
-        }
-    }
-}
-
 impl Compaction {
     pub(super) async fn run(self, context: &Context) -> Result<()> {
         let revision = integer(&self.revision, 10).map_err(Error::new)?;
@@ -278,6 +261,38 @@ impl Compaction {
         let text = format!("compacted revision {revision}");
         context.report(&text, &json!({ "compacted": revision }));
         Ok(())
+    }
+}
+
+/// v2's `set foo` writes `/foo`. Names such a key, after `keys` have matched none.
+async fn mention_v2_path(client: Client, keys: &Keys) {
+    let Some(key) = keys.key.to_str() else {
+        return;
+    };
+    let path = clean_path(key);
+    if key.is_empty() || path == key {
+        return;
+    }
+    let range = match keys.prefix {
+        true => KeyRange::prefix(path.as_bytes()),
+        false => KeyRange::single(path.as_bytes()),
+    };
+    // The result is only a note, so it waits for no quorum, and a failure is ignored.
+    let request = pb::RangeRequest {
+        limit: 1,
+        keys_only: true,
+        serializable: true,
+        ..range.request()
+    };
+    if let Ok(response) = client.without_retries().call(request).await
+        && let Some(kv) = response.kvs.first()
+    {
+        errln!(
+            "Note: no key matches {}, but {} exists. v2 commands such as `set` start every key \
+             with a slash, and v3 commands take a key as it is",
+            printable_bytes(key.as_bytes()),
+            printable_bytes(&kv.key)
+        );
     }
 }
 

@@ -23,7 +23,6 @@ use quorate_client::ClusterPin;
 use serde_json::json;
 
 use crate::error::{Error, Result};
-use crate::options::Options;
 use crate::output;
 use crate::snapshot::save::DirectoryBackup;
 use context::{Context, Globals};
@@ -32,7 +31,6 @@ pub(crate) use etcdutl::Etcdutl;
 /// Command-line client for quorate and the etcd v3 API
 #[derive(Parser)]
 #[command(name = "quoratectl", args_override_self = true)]
-#[command(after_help = "`quoratectl --help` also lists the commands that etcdctl lacks.")]
 pub(crate) struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -78,7 +76,7 @@ enum Command {
     /// Enable or disable authentication
     #[command(subcommand)]
     Auth(auth::AuthCommand),
-    /// Save, inspect and restore snapshots in etcd's format
+    /// Save, inspect and restore backups
     #[command(subcommand)]
     Snapshot(snapshot::Command),
     /// Copy keys to another cluster, and keep copying their changes
@@ -108,26 +106,10 @@ struct Ignored {
 }
 
 impl Cli {
-    /// Whether the command would use TLS settings that a v2 command with `v2` does not.
-    pub(crate) fn connects_unlike(&self, v2: &Options) -> bool {
-        let globals = self.globals.clone().with_environment();
-        let Ok(Context { options, .. }) = globals.and_then(Globals::into_context) else {
-            return false;
-        };
-        options.has_tls_endpoint() && !v2.has_tls_endpoint()
-            || options.ca_file.is_some() && v2.ca_file.is_none()
-            || options.cert_file.is_some() && v2.cert_file.is_none()
-    }
-
-    /// Runs the command. `outer` supplies the API selection, and any password already typed.
-    pub(crate) async fn run(self, outer: &Options) -> Result<()> {
+    pub(crate) async fn run(self) -> Result<()> {
         let run = async {
             let mut context = self.globals.with_environment()?.into_context()?;
-            context.select(outer.selection);
             context.options.pin = self.command.is_pinned().then(ClusterPin::default);
-            if context.options.username == outer.username {
-                context.options.prompted.clone_from(&outer.prompted);
-            }
             self.command.run(&context).await
         };
         run.await.map_err(Error::in_v3_form)

@@ -1,5 +1,7 @@
 //! `txn`: reads comparisons and two lists of requests from standard input.
 
+use std::fmt::Display;
+
 use clap::{Args, Parser};
 use quorate_client::v3::equals;
 use quorate_proto as pb;
@@ -8,7 +10,7 @@ use quorate_proto::request_op::Request;
 use quorate_proto::response_op::Response;
 
 use super::context::Context;
-use super::input::{parse_line, read_line};
+use super::input::{RequestText, parse_line};
 use super::kv::{self, print_delete, print_put, print_range};
 use super::long_calls;
 use super::print::{Format, Printer, go};
@@ -42,11 +44,7 @@ impl Txn {
     pub(super) async fn run(self, context: &Context) -> Result<()> {
         context.printer.require(Format::USUAL)?;
         let client = context.connect().await?;
-        let request = pb::TxnRequest {
-            compare: self.section("compares:", comparison)?,
-            success: self.section("success requests (get, put, del):", request)?,
-            failure: self.section("failure requests (get, put, del):", request)?,
-        };
+        let request = self.read(context)?;
         print(
             context.printer,
             &long_calls::delete(&client, request).await?,
@@ -54,24 +52,50 @@ impl Txn {
         Ok(())
     }
 
-    fn section<T>(&self, prompt: &str, parse: fn(&[u8]) -> Result<T>) -> Result<Vec<T>> {
+    fn read(&self, context: &Context) -> Result<pb::TxnRequest> {
+        let input = &mut RequestText::new(context.request_bytes_max);
+        Ok(pb::TxnRequest {
+            compare: self.section(input, "compares:", comparison)?,
+            success: self.section(input, "success requests (get, put, del):", request)?,
+            failure: self.section(input, "failure requests (get, put, del):", request)?,
+        })
+    }
+
+    fn section<T>(
+        &self,
+        input: &mut RequestText,
+        prompt: &str,
+        parse: fn(&[u8]) -> Result<T>,
+    ) -> Result<Vec<T>> {
         if self.interactive {
             outln!("{prompt}");
         }
-        let mut items = Vec::new();
-        loop {
-            let line = read_line()?.ok_or_else(|| {
-                invalid("EOF: an empty line must end each of the three sections".to_owned())
-            })?;
-            if line.is_empty() {
-                return Ok(items);
+        // Parsing waits for the section's end. Otherwise endless input would take minutes to reach
+        // the limit, and many times its size in memory.
+        let mut text = Vec::new();
+        let is_complete = loop {
+            let start = text.len();
+            if !input.read_line(&mut text).map_err(invalid)? {
+                break false;
             }
-            items.push(parse(&line)?);
+            if text[start..].trim_ascii().is_empty() {
+                text.truncate(start);
+                break true;
+            }
+        };
+        let lines = text.split_inclusive(|&byte| byte == b'\n');
+        let items = lines.map(|line| parse(line.trim_ascii()));
+        let items = items.collect::<Result<_>>()?;
+        if !is_complete {
+            return Err(invalid(
+                "EOF: an empty line must end each of the three sections",
+            ));
         }
+        Ok(items)
     }
 }
 
-fn invalid(message: String) -> Error {
+fn invalid(message: impl Display) -> Error {
     Error::new(message).with_exit(exit::v3::INVALID_INPUT)
 }
 

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 
 use super::context::Context;
-use super::input::{parse_line, read_line};
+use super::input::{RequestText, parse_line};
 use super::print::{Format, Printer, Text, go, to_json};
 use crate::doubts;
 use crate::error::{Error, Result, exit};
@@ -74,7 +74,7 @@ impl Watch {
         printer.require(Format::USUAL)?;
         let client = context.connect().await?;
         if self.interactive {
-            return interact(&client, printer).await;
+            return interact(&client, printer, context.request_bytes_max).await;
         }
         let mut subscription = self.request.subscribe(&client, printer)?;
         loop {
@@ -87,12 +87,20 @@ impl Watch {
     }
 }
 
-async fn interact(client: &Client, printer: Printer) -> Result<()> {
+async fn interact(client: &Client, printer: Printer, request_bytes_max: u64) -> Result<()> {
     let (sender, mut lines) = mpsc::channel(1);
     thread::spawn(move || {
-        while let Ok(Some(line)) = read_line()
-            && sender.blocking_send(line).is_ok()
-        {}
+        loop {
+            let mut line = Vec::new();
+            let line = match RequestText::new(request_bytes_max).read_line(&mut line) {
+                Ok(true) => Ok(line.trim_ascii().to_vec()),
+                Ok(false) => return,
+                Err(error) => Err(error),
+            };
+            if sender.blocking_send(line).is_err() {
+                return;
+            }
+        }
     });
     let mut subscriptions: Vec<Subscription> = Vec::new();
     loop {
@@ -105,8 +113,8 @@ async fn interact(client: &Client, printer: Printer) -> Result<()> {
         let (response, position) = tokio::select! {
             received = next_response, if has_watches => received,
             line = lines.recv() => {
-                let line = line.ok_or_else(|| {
-                    let error = Error::new("error reading watch request line: EOF");
+                let line = line.unwrap_or_else(|| Err(Error::new("EOF"))).map_err(|error| {
+                    let error = Error::new(format!("error reading watch request line: {error}"));
                     error.with_exit(exit::v3::INVALID_INPUT)
                 })?;
                 let Some(mut added) = execute(&line, &subscriptions, client, printer) else {

@@ -60,7 +60,6 @@ class Side:
         self.directory = new_directory()
         (self.directory / "all-bytes").write_bytes(bytes(range(256)))
         self.bin = new_directory()
-        self.selector = "--api v3" if is_quoratectl else ""
         if is_quoratectl:
             (self.bin / "etcdctl").symlink_to(client)
         else:
@@ -83,14 +82,12 @@ class Side:
         """Runs a script with this client, against the server and in the directory of `at`."""
         environment = {
             "PATH": f"{self.bin}:{os.environ['PATH']}",
-            "ETCDCTL_API": "3",
             "QUORATECTL_OUTPUT_VERSION": VERSION,
             "ETCDCTL_ENDPOINTS": at.cluster.endpoints.removeprefix("http://"),
             # The defaults are too short for a busy machine.
             "ETCDCTL_COMMAND_TIMEOUT": "30s",
             "ETCDCTL_DIAL_TIMEOUT": "30s",
             "CLOSED": closed,
-            "V3": self.selector,
         }
         done = subprocess.run(
             ["timeout", "60", "bash", "-c", PRELUDE + script],

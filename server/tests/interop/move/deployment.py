@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import json
-import os
 import ssl
 from pathlib import Path
 
@@ -133,9 +132,7 @@ class Move(contextlib.ExitStack):
         self.process = self.enter_context(Process(*command))
 
     def command(self, *arguments, **options):
-        # With this variable, `move` could also abbreviate etcdctl's `move-leader`.
-        variables = os.environ | {"ETCDCTL_API": "3"}
-        return self.ctl("move", *arguments, env=variables, cwd=self.directory, **options)
+        return self.ctl("move", *arguments, cwd=self.directory, **options)
 
     def status(self):
         return json.loads(self.command("status", "--json", succeeds=None).stdout or "{}")

@@ -24,7 +24,7 @@ fn enable_v2_auth(ctl: &Ctl, server: &Process) {
         "user add root:secret",
         "role add guest",
         "role grant guest --path=/public/* --readwrite",
-        "auth enable",
+        "--api v2 auth enable",
     ] {
         ctl.run(&on(server, line));
     }

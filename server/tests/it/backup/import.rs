@@ -106,7 +106,7 @@ fn existing_keys_change_only_on_request() {
 
     // A guest can read the keys only through listings.
     ctl.run(&on(&server, "user add root:secret"));
-    ctl.run(&on(&server, "auth enable"));
+    ctl.run(&on(&server, "--api v2 auth enable"));
     let before = index();
     ctl.run(&on(&server, "import file --prune --prefix=/a"));
     assert_eq!(values(), ["new", "new", "", "1"]);

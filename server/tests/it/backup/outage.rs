@@ -91,7 +91,7 @@ async fn a_member_without_a_quorum_serves_its_whole_log_to_root_only() {
         assert!(warning.contains("s ago, not confirmed"), "{warning}");
         let backup = fs::read(ctl.path("backup")).unwrap();
         assert_eq!(values(&backup), ["acknowledged"]);
-        let v3 = "--api v3 --user root:secret --dial-timeout=60s snapshot save db";
+        let v3 = "--user root:secret --dial-timeout=60s snapshot save --format etcd db";
         let (_, warning) = ctl.run(&line(v3));
         assert!(warning.contains("s ago, not confirmed"), "{warning}");
     }

@@ -129,7 +129,7 @@ async fn ttls_users_and_roles_survive_and_only_root_can_save() {
         "role add app",
         "role grant app --path=/app --read",
         "user grant alice --roles=app",
-        "auth enable",
+        "--api v2 auth enable",
     ] {
         ctl.run(&on(&source, line));
     }
@@ -340,7 +340,7 @@ async fn a_member_that_joins_a_restored_cluster_gets_the_data() {
     cluster.run(0);
     cluster.leader().await;
     let addresses = cluster.addresses();
-    let add = format!("member add m1 {}", cluster.peer_url(1));
+    let add = format!("--api v2 member add m1 {}", cluster.peer_url(1));
     ctl.run(&format!("--endpoints={} {add}", addresses[0]));
     cluster.run(1);
     cluster.leader().await;

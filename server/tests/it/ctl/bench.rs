@@ -157,7 +157,7 @@ async fn the_list_interval_sets_the_rate_of_pages() {
 async fn a_stall_counts_for_every_delayed_request_and_an_interrupt_cleans_up() {
     let (_scratch, server) = Process::in_scratch(&[]);
     let ctl = Ctl::new(&[server.address]);
-    let mut bench = ctl.spawn("--json bench put --clients=1 --rate=100 --duration=1m");
+    let mut bench = ctl.spawn("--api v2 --json bench put --clients=1 --rate=100 --duration=1m");
     let started = async { while ctl.ok("ls --recursive /").await.lines().count() < 4 {} };
     timeout(TIMEOUT, started).await.expect("the run starts");
     server.signal(Signal::STOP);
@@ -187,7 +187,8 @@ async fn invalid_settings_and_refused_requests_are_reported() {
         ("--value-size=1TiB", exit::FAILURE, "the value size"),
         ("--value-size=8KiB", exit::REQUEST_FAILED, "HTTP 400"),
     ] {
-        ctl.fails(&format!("bench {flag}"), code, message).await;
+        ctl.fails(&format!("--api v2 bench {flag}"), code, message)
+            .await;
     }
     assert_eq!(ctl.ok("ls /").await, "");
 }

@@ -17,33 +17,88 @@ async fn options_can_come_from_scripts() {
     let mut ctl = Ctl::new(&cluster.addresses());
     ctl.0.push(',');
     ctl.ok("--ca-file= --cert-file= --key-file= set /a 1").await;
-    assert_eq!(ctl.ok("-u root get /a").await, "Password: \n1\n");
+    assert_eq!(ctl.ok("--api v2 -u root get /a").await, "Password: \n1\n");
     assert_eq!(ctl.ok("-u root export").await, ctl.ok("export").await);
     ctl.rejects("snapshot restore /dev/stdin", "not a regular file")
         .await;
 }
 
 #[tokio::test]
-async fn a_flag_of_v3_in_the_place_of_a_v2_value_is_stored() {
+async fn a_flag_is_a_value_only_after_two_dashes() {
     let (_server, ctl) = with_server(&[]).await;
-    for (key, word) in (0..).zip([
-        "--max-request-bytes=1000",
-        "-max-recv-bytes=many",
-        "--insecure-skip-tls-verify",
-        "--insecure-transport=false",
-        "--auth-jwt-token",
-        "--keepalive-time=5s",
-        "--keepalive-timeout=5s",
-    ]) {
-        for command in ["mk", "update", "--max-recv-bytes=9999 set"] {
-            let printed = ctl.ok(&format!("{command} /{key} {word} --ttl 600")).await;
-            assert_eq!(printed.trim_end(), word);
-        }
-        assert_eq!(ctl.ok(&format!("get /{key}")).await.trim_end(), word);
+    for word in ["--max-request-bytes=1000", "--api=v2", "--json"] {
+        ctl.rejects(&format!("set /a {word}"), "value required")
+            .await;
+        assert_eq!(ctl.ok(&format!("set /a -- {word}")).await.trim_end(), word);
+    }
+    for word in ["-5", "-wide", "--hex"] {
+        assert_eq!(ctl.ok(&format!("set /a {word}")).await.trim_end(), word);
     }
     for rest in ["--keepalive-time 5s text", "text --keepalive-time=5s"] {
         assert_eq!(ctl.ok(&format!("set /a {rest}")).await, "text\n");
     }
+}
+
+#[tokio::test]
+async fn a_surplus_argument_is_refused_and_changes_nothing() {
+    let (_server, ctl) = with_server(&[]).await;
+    ctl.ok("set /a 1").await;
+    for (line, code) in [
+        ("put /a hello world", exit::v3::BAD_ARGUMENTS),
+        ("get /a /b /c", exit::v3::BAD_ARGUMENTS),
+        ("set /a hello world", exit::FAILURE),
+        ("update /a hello world", exit::FAILURE),
+        ("mk /b hello world", exit::FAILURE),
+        ("rm /a /b", exit::FAILURE),
+        ("rmdir /a /b", exit::FAILURE),
+        ("mkdir /b /c", exit::FAILURE),
+        ("setdir /a /b", exit::FAILURE),
+        ("updatedir /a 60", exit::FAILURE),
+        ("ls /a /b", exit::FAILURE),
+        ("--api v2 get /a /b", exit::FAILURE),
+        ("--api v2 watch /a /b", exit::FAILURE),
+    ] {
+        ctl.fails(line, code, "unexpected argument").await;
+    }
+    piped(&ctl, r"printf '\nput /a hello world\n\n\n'", "txn")
+        .fails(exit::v3::INVALID_INPUT, "'world'")
+        .await;
+    assert_eq!(ctl.ok("tree").await, "/\n└── a = 1\n");
+}
+
+/// Runs quoratectl with the output of the shell command `source` as its input.
+fn piped(ctl: &Ctl, source: &str, arguments: &str) -> Running {
+    let script = format!("{source} | \"$0\" --endpoints {} {arguments}", ctl.0);
+    Running::start(Command::new("sh").args(["-c", &script, ctl_program()]))
+}
+
+#[tokio::test]
+async fn input_ends_at_the_largest_request() {
+    let (_server, ctl) = with_server(&["--max-request-bytes=10MiB"]).await;
+    // These end, so that a program without a limit cannot exhaust the machine's memory.
+    let zeros = "head -c 50000000 /dev/zero";
+    let requests = format!("(echo; yes put k {} | head -c 50000000)", "v".repeat(99));
+    for (source, line, code) in [
+        (zeros, "put k", exit::FAILURE),
+        (zeros, "set k", exit::FAILURE),
+        (zeros, "mk k", exit::FAILURE),
+        (zeros, "txn", exit::v3::INVALID_INPUT),
+        (&requests, "txn", exit::v3::INVALID_INPUT),
+        (zeros, "watch -i", exit::v3::INVALID_INPUT),
+        (zeros, "-u root ls", exit::FAILURE),
+        (zeros, "user add a", exit::FAILURE),
+        (zeros, "user add a --interactive=false", exit::FAILURE),
+        (zeros, "--api v2 user add a", exit::FAILURE),
+    ] {
+        let mut running = piped(&ctl, source, line);
+        running.fails(code, "standard input exceeds").await;
+    }
+    let mut largest = piped(
+        &ctl,
+        "head -c 10000000 /dev/zero",
+        "--total-timeout=30s put k",
+    );
+    largest.exits(0).await;
 }
 
 #[tokio::test]
@@ -78,12 +133,12 @@ async fn tree_draws_directories_of_any_depth() {
     ctl.ok("set /app/db/host a\nb").await;
     ctl.ok("mkdir /app/empty").await;
     assert_eq!(
-        ctl.ok("tree /app").await,
+        ctl.ok("--api v2 tree /app").await,
         "/app/\n├── db/\n│   └── host = a\\nb\n└── empty/\n"
     );
-    assert_eq!(ctl.ok("tree -L 1").await, "/\n└── app/\n");
+    assert_eq!(ctl.ok("--api v2 tree -L 1").await, "/\n└── app/\n");
     ctl.set(&"/d".repeat(500)).await;
-    assert_eq!(ctl.ok("tree /d").await.lines().count(), 500);
+    assert_eq!(ctl.ok("--api v2 tree /d").await.lines().count(), 500);
 }
 
 #[tokio::test]

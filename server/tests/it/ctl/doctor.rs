@@ -165,10 +165,19 @@ async fn a_nearly_exhausted_quota_is_named() {
 #[tokio::test]
 async fn guest_access_is_reported_to_root_only() {
     let (_cluster, ctl) = with_cluster(1, &[]).await;
-    for command in ["user add root:secret", "user add app:secret", "auth enable"] {
+    for command in [
+        "user add root:secret",
+        "user add app:secret",
+        "--api v2 auth enable",
+    ] {
         ctl.ok(command).await;
     }
-    for command in ["doctor", "status", "-u app:secret status", "move-leader m0"] {
+    for command in [
+        "doctor",
+        "status",
+        "-u app:secret status",
+        "--api v2 move-leader m0",
+    ] {
         ctl.request_fails(command, "Insufficient credentials").await;
     }
     let doctor = format!("-u root:secret {DOCTOR}");

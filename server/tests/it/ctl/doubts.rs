@@ -4,8 +4,6 @@ use std::process::Command;
 
 use super::{with_cluster, with_server};
 use crate::support::backup::Runner;
-use crate::support::ctl::output_of;
-use crate::support::harness::Scratch;
 use crate::support::programs::ctl_program;
 
 #[tokio::test]
@@ -60,26 +58,4 @@ async fn a_pattern_in_place_of_a_prefix_warns() {
     }
     let literal = ctl.exits("--api v3 get /literal/*", 0).await;
     assert_eq!(literal.stderr, "");
-}
-
-#[tokio::test]
-#[ignore = "needs script(1)"]
-async fn a_lone_etcdctl_names_its_api_only_on_a_terminal() {
-    let ((_server, ctl), scratch) = (with_server(&[]).await, Scratch::new());
-    ctl.ok("set /a 1").await;
-    std::os::unix::fs::symlink(ctl_program(), scratch.join("etcdctl")).expect("linked");
-    for (line, has_note) in [
-        ("./etcdctl get /a", true),
-        ("./etcdctl get /a 2>&1 | cat", false),
-        ("ETCDCTL_API=2 ./etcdctl get /a", false),
-    ] {
-        let mut terminal = tokio::process::Command::new("script");
-        terminal.env_clear().env("ETCDCTL_ENDPOINTS", &ctl.0);
-        terminal
-            .current_dir(scratch.join("."))
-            .args(["-qec", line, "/dev/null"]);
-        let output = output_of(&mut terminal).await;
-        assert_eq!(output.contains("ETCDCTL_API=3"), has_note, "{output}");
-        assert!(output.ends_with("1\r\n"), "{output}");
-    }
 }

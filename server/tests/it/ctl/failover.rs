@@ -11,7 +11,9 @@ use crate::support::cluster::Cluster;
 async fn watch_prints_each_event_once_while_members_are_killed_in_turn() {
     let (mut cluster, ctl) = with_cluster(3, &[]).await;
     let start = ctl.set("/start").await;
-    let mut watch = ctl.spawn(&format!("watch -f -r --after-index {start} /queue"));
+    let mut watch = ctl.spawn(&format!(
+        "--api v2 watch -f -r --after-index {start} /queue"
+    ));
     let mut printed = Vec::new();
     for victim in 0..3 {
         ctl.ok(&format!("mk --in-order /queue before-{victim}"))
@@ -43,7 +45,7 @@ async fn watch_prints_each_event_once_while_members_are_killed_in_turn() {
 async fn watch_leaves_a_frozen_member() {
     let (cluster, ctl) = with_cluster(3, &[]).await;
     let start = ctl.set("/key").await;
-    let mut watch = ctl.spawn(&format!("watch -f --after-index {start} /key"));
+    let mut watch = ctl.spawn(&format!("--api v2 watch -f --after-index {start} /key"));
     ctl.ok("set /key 1").await;
     assert_eq!(watch.line().await, "1");
     cluster.pause(0).await;
@@ -58,8 +60,11 @@ async fn watch_fails_rather_than_skip_events() {
     for _ in 0..4 {
         ctl.set("/key").await;
     }
-    ctl.request_fails(&format!("watch -f --after-index {start} /key"), "401: ")
-        .await;
+    ctl.request_fails(
+        &format!("--api v2 watch -f --after-index {start} /key"),
+        "401: ",
+    )
+    .await;
 }
 
 #[tokio::test]

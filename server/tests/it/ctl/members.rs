@@ -9,7 +9,7 @@ use crate::support::cluster::Cluster;
 
 async fn wait_for_voters(cluster: &Cluster, ctl: &Ctl, count: usize) {
     let all_vote = async || {
-        let list = ctl.spawn("member list").finish().await.stdout;
+        let list = ctl.spawn("--api v2 member list").finish().await.stdout;
         let voters = list
             .lines()
             .filter(|line| line.contains("name=") && !line.contains("isLearner"));
@@ -37,11 +37,11 @@ async fn a_wiped_member_is_replaced_and_can_lead() {
     cluster.set_joining(2);
     cluster.run(2);
     wait_for_voters(&cluster, &ctl, 3).await;
-    ctl.ok("move-leader m2").await;
+    ctl.ok("--api v2 move-leader m2").await;
     assert_eq!(ctl.json("status").await["leader"], added["added"]["id"]);
     assert_eq!(
         Ctl::new(&cluster.addresses()[2..])
-            .ok("get --local /key")
+            .ok("--api v2 get --local /key")
             .await,
         "value\n"
     );
@@ -55,16 +55,16 @@ async fn a_learner_is_added_promoted_and_removed() {
     cluster.run_with(0, &[&alone]);
     cluster.wait_until_serving(0).await;
     let ctl = Ctl::new(&cluster.addresses());
-    let add = format!("member add --learner m1 {}", cluster.peer_url(1));
+    let add = format!("--api v2 member add --learner m1 {}", cluster.peer_url(1));
     let added = ctl.json(&add).await;
     let id = added["added"]["id"].as_str().expect("an ID");
-    ctl.rejects(&format!("member promote {id}"), "learner")
+    ctl.rejects(&format!("--api v2 member promote {id}"), "learner")
         .await;
     cluster.run_until_serving(1).await;
-    let is_named = async || ctl.ok("member list").await.contains("m1");
+    let is_named = async || ctl.ok("--api v2 member list").await.contains("m1");
     cluster.eventually("the learner has a name", is_named).await;
     let promote = async || {
-        let finished = ctl.spawn("member promote m1").finish().await;
+        let finished = ctl.spawn("--api v2 member promote m1").finish().await;
         // The leader refuses until the learner has caught up and responds.
         let is_early = ["caught up", "quorum"].map(|text| finished.stderr.contains(text));
         let is_promoted = finished.code == Some(0);
@@ -73,7 +73,7 @@ async fn a_learner_is_added_promoted_and_removed() {
     };
     cluster.eventually("the promotion", promote).await;
     wait_for_voters(&cluster, &ctl, 2).await;
-    assert_eq!(ctl.json("member remove m1").await["removed"], id);
+    assert_eq!(ctl.json("--api v2 member remove m1").await["removed"], id);
     cluster.expect_exit(1, 0).await;
 }
 
@@ -81,7 +81,7 @@ async fn a_learner_is_added_promoted_and_removed() {
 async fn adding_a_name_that_is_in_use_warns() {
     let (mut cluster, ctl) = with_cluster(1, &[]).await;
     let new = cluster.allocate();
-    let add = format!("member add m0 {}", cluster.peer_url(new));
+    let add = format!("--api v2 member add m0 {}", cluster.peer_url(new));
     ctl.warns(&add, "already has this name").await;
 }
 
@@ -93,14 +93,14 @@ async fn operator_commands_work_without_v2() {
     let ctl = Ctl::new(&cluster.addresses());
     let new = cluster.allocate();
     let added = ctl
-        .json(&format!("member add m1 {}", cluster.peer_url(new)))
+        .json(&format!("--api v2 member add m1 {}", cluster.peer_url(new)))
         .await;
     let id = added["added"]["id"].as_str().expect("an ID");
     cluster.set_joining(new);
     cluster.run(new);
     wait_for_voters(&cluster, &ctl, 2).await;
     ctl.request_fails("ls /a", "--enable-v2=false").await;
-    ctl.ok("move-leader m1").await;
+    ctl.ok("--api v2 move-leader m1").await;
     assert_eq!(ctl.json("status").await["leader"], id);
     assert_contains(
         &ctl.ok("doctor --min-free-disk=1").await,
@@ -111,7 +111,8 @@ async fn operator_commands_work_without_v2() {
         cluster.path("backup").display()
     ))
     .await;
-    ctl.ok(&format!("--no-sync member remove {id}")).await;
+    ctl.ok(&format!("--api v2 --no-sync member remove {id}"))
+        .await;
     cluster.expect_exit(new, 0).await;
 }
 
@@ -119,7 +120,9 @@ async fn operator_commands_work_without_v2() {
 async fn a_replacement_is_told_its_peer_urls() {
     let (mut cluster, ctl) = with_cluster(1, &[]).await;
     let [old, new] = [cluster.allocate(), cluster.allocate()].map(|it| cluster.peer_url(it));
-    let added = ctl.json(&format!("member add --learner m1 {old}")).await;
+    let added = ctl
+        .json(&format!("--api v2 member add --learner m1 {old}"))
+        .await;
     let id = added["added"]["id"].as_str().expect("an ID");
     let settings = ctl
         .ok(&format!("member replace {id} {new} --name m1"))
@@ -148,7 +151,7 @@ async fn an_addition_without_a_response_is_reported_as_a_timeout() {
             });
         }
     });
-    let add = "--total-timeout=2s member add m1 http://127.0.0.1:1";
+    let add = "--api v2 --total-timeout=2s member add m1 http://127.0.0.1:1";
     let message = "no response within --total-timeout); the request may have been applied";
     ctl.rejects(add, message).await;
 }

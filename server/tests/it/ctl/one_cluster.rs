@@ -42,9 +42,9 @@ async fn endpoints_of_two_clusters_stop_every_change_but_no_read() {
         cluster_id(&clusters[1]).await,
     ];
     let before = clusters[0].wait_for_agreement().await;
-    let save = format!("snapshot save {}", clusters[0].path("backup").display());
+    let file = clusters[0].path("backup").display().to_string();
+    let saves = ["quorate", "etcd"].map(|it| format!("snapshot save --format {it} {file}"));
     let shared = [
-        &*save,
         "lock job -- true",
         "elect job me -- true",
         "member remove m0",
@@ -54,6 +54,7 @@ async fn endpoints_of_two_clusters_stop_every_change_but_no_read() {
         "auth disable",
     ];
     let v2 = [
+        &*saves[0],
         "set /a 1",
         "rm /a",
         "purge now -y",
@@ -61,6 +62,7 @@ async fn endpoints_of_two_clusters_stop_every_change_but_no_read() {
         "bench put",
     ];
     let v3 = [
+        &*saves[1],
         "put a 1",
         "del a",
         "compaction 1",

@@ -189,7 +189,7 @@ async fn a_purge_erases_a_secret_from_every_file_and_api() {
         cluster.log(follower).matches("finished the purge").count(),
         1
     );
-    assert_eq!(ctl.ok("get /password").await, "new\n");
+    assert_eq!(ctl.ok("--api v2 get /password").await, "new\n");
     assert_erased(&cluster, 0..3);
 }
 

@@ -66,21 +66,13 @@ async fn the_flags_that_etcdctl_gained_after_3_5_work() {
 }
 
 #[tokio::test]
-async fn etcdctl_beside_etcdutl_needs_no_variable() {
+async fn etcds_names_print_as_its_tools_do() {
     let (_server, ctl) = with_server(&[]).await;
     ctl.ok("put /a 1").await;
     let scratch = Scratch::new();
-    for (link, target) in [
-        ("pair/etcdctl", ctl_program()),
-        ("pair/etcdutl", ctl_program()),
-        ("lone/etcdctl", ctl_program()),
-        ("foreign/etcdctl", ctl_program()),
-        ("foreign/etcdutl", "/bin/sh"),
-        ("linked/etcdctl", "../pair/etcdctl"),
-    ] {
-        let link = scratch.join(link);
-        fs::create_dir_all(link.parent().expect("a directory")).expect("created");
-        symlink(target, link).expect("linked");
+    fs::create_dir(scratch.join("bin")).expect("created");
+    for name in ["quoratectl", "etcdctl", "etcdutl"] {
+        symlink(ctl_program(), scratch.join("bin").join(name)).expect("linked");
     }
     let run = async |line: &str, code| {
         let mut shell = Command::new("/bin/sh");
@@ -88,41 +80,29 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
         shell.current_dir(scratch.join(".")).args(["-c", line]);
         Running::start(&mut shell).exits(code).await.stdout
     };
-    for (program, expected) in [
-        ("pair/etcdctl", "/a\n1\n"),
-        ("PATH=$PWD/pair:$PWD/lone etcdctl", "/a\n1\n"),
-        ("linked/etcdctl", "/a\n1\n"),
-        ("ETCDCTL_API=2 pair/etcdctl", "1\n"),
-        ("PATH=$PWD/lone:$PWD/pair etcdctl", "1\n"),
-        ("foreign/etcdctl", "1\n"),
-    ] {
-        let output = run(&format!("{program} get /a"), 0).await;
-        assert_eq!(output, expected, "{program}");
-    }
-
     for (program, is_3_7) in [
-        ("pair/etcdctl", true),
-        ("lone/etcdctl", false),
-        ("QUORATECTL_OUTPUT_VERSION=3.5 pair/etcdctl", false),
-        ("QUORATECTL_OUTPUT_VERSION=3.7 lone/etcdctl", true),
+        ("bin/etcdctl", true),
+        ("bin/quoratectl", false),
+        ("QUORATECTL_OUTPUT_VERSION=3.5 bin/etcdctl", false),
+        ("QUORATECTL_OUTPUT_VERSION=3.7 bin/quoratectl", true),
     ] {
         for (arguments, addition) in [
             ("endpoint status -w table", "│ PERCENTAGE NOT IN USE │"),
             ("endpoint status -w fields", "DBSizeQuota"),
             ("endpoint hashkv", ", 2\n"),
-            ("version", "version: 3.7.1\nAPI version: 3.7\nquorate: "),
+            ("version", "API version: 3.7\n"),
         ] {
             let output = run(&format!("{program} {arguments}"), 0).await;
             assert_eq!(output.contains(addition), is_3_7, "{program}: {output}");
         }
     }
     run(
-        "QUORATECTL_OUTPUT_VERSION=4 pair/etcdctl version",
+        "QUORATECTL_OUTPUT_VERSION=4 bin/etcdctl version",
         exit::FAILURE,
     )
     .await;
 
-    run("pair/etcdctl snapshot save db", 0).await;
+    run("bin/etcdctl snapshot save db", 0).await;
     let status = format!("snapshot status {}", scratch.join("db").display());
     assert_eq!(ctl.json(&status).await["format"], "etcd");
     for (arguments, code, expected) in [
@@ -130,7 +110,7 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
         ("-w json snap stat db", 0, r#""revision":2,"#),
         ("--data-dir restored snapshot restore db", 0, "restored"),
         ("defrag --data-dir restored", 0, ""),
-        ("defrag --data-dir pair", exit::v3::UNSUPPORTED, ""),
+        ("defrag --data-dir bin", exit::v3::UNSUPPORTED, ""),
         ("hashkv db", 0, ", 2, 2\n"),
         ("hashkv --rev 3 db", exit::FAILURE, ""),
         ("hashkv restored", exit::v3::UNSUPPORTED, ""),
@@ -142,23 +122,24 @@ async fn etcdctl_beside_etcdutl_needs_no_variable() {
             "",
         ),
         ("completion bash", 0, "hashkv"),
+        ("snapshot status db --json", 0, r#""revision":2,"#),
         ("version", 0, "etcdutl version: 3.7.1\n"),
         ("get /a", exit::FAILURE, ""),
     ] {
-        let output = run(&format!("pair/etcdutl {arguments}"), code).await;
+        let output = run(&format!("bin/etcdutl {arguments}"), code).await;
         assert!(output.contains(expected), "{arguments}: {output}");
     }
 }
 
 #[tokio::test]
-async fn shared_commands_use_v3_if_v2_is_off() {
+async fn shared_commands_work_if_v2_is_off() {
     let (_server, ctl) = with_server(&["--enable-v2=false"]).await;
     ctl.ok("put a 1").await;
     assert_eq!(ctl.ok("get a").await, "a\n1\n");
     assert_eq!(ctl.ok("--no-sync get a").await, "a\n1\n");
     ctl.request_fails("ls", "--enable-v2=false").await;
     ctl.ok("bench --requests 1 --keys 1").await;
-    assert!(ctl.ok("member list").await.contains("isLeader=true"));
+    assert_contains(&ctl.ok("--api v2 member list").await, "isLeader=true");
     for change in [
         "user add root:secret",
         "role add app",
@@ -171,7 +152,6 @@ async fn shared_commands_use_v3_if_v2_is_off() {
     let role = ctl.ok("-u root:secret role get app").await;
     assert_eq!(role, "Role app\nKV Read:\n\ta\nKV Write:\n");
 
-    // The password is read once, although both clients need it.
     let script = format!("echo secret | \"$0\" --endpoints {} -u root get a", ctl.0);
     let mut shell = Command::new("sh");
     shell.env_clear().args(["-c", &script, ctl_program()]);
@@ -208,19 +188,23 @@ async fn v2_commands_do_not_change_bytes_silently() {
         let mut put = ctl.command("put");
         output_of(put.args(pair.map(OsStr::from_bytes))).await;
     }
-    let output = ctl.command("get /value").output().await.expect("it runs");
+    let output = ctl
+        .command("--api v2 get /value")
+        .output()
+        .await
+        .expect("it runs");
     assert_eq!(output.stdout, b"a\xff\xe2\x80b\n");
     assert_eq!(output.stderr, b"");
     for lossy in [
-        "-o json get /value",
+        "--api v2 -o json get /value",
         "ls /dir",
-        "tree",
-        &format!("watch /value --after-index {start}"),
+        "--api v2 tree",
+        &format!("--api v2 watch /value --after-index {start}"),
     ] {
         ctl.warns(lossy, "not UTF-8").await;
     }
     ctl.ok("set /real \u{fffd}").await;
-    for exact in ["-o json get /real", "ls"] {
+    for exact in ["--api v2 -o json get /real", "ls"] {
         assert_eq!(ctl.exits(exact, 0).await.stderr, "");
     }
 }
@@ -234,10 +218,10 @@ async fn a_v2_role_shows_its_v3_ranges() {
         .await;
     let range = "[v3/, v30) (prefix v3/)";
     assert_eq!(
-        ctl.ok("role get app").await,
+        ctl.ok("--api v2 role get app").await,
         format!("Role: app\nKV Read:\n\t/v2/*\n\tv3: {range}\nKV Write:\n\tv3: {range}\n")
     );
-    let roles = ctl.json("role list").await;
+    let roles = ctl.json("--api v2 role list").await;
     assert_eq!(roles["roles"][0]["permissions"]["v3"]["write"][0], range);
 }
 
@@ -246,8 +230,10 @@ async fn help_and_completion_cover_both_apis() {
     for (arguments, expected) in [
         ("--help", ["updatedir", "compaction"]),
         ("-h", ["Common commands:\n  put ", "--endpoints"]),
-        ("get --help", ["--quorum", "--from-key"]),
-        ("--api v3 get --help", ["RANGE_END", "--cacert"]),
+        ("get --help", ["RANGE_END", "--api v2 get --help"]),
+        ("--api v2 get --help", ["--quorum", "--api v3 get --help"]),
+        ("help member", ["replace", "promote"]),
+        ("user --help", ["  grant ", "grant-role"]),
         (
             "completion bash",
             ["grant-permission", "--print-value-only"],
@@ -268,91 +254,110 @@ async fn help_and_completion_cover_both_apis() {
 }
 
 #[tokio::test]
-async fn a_lock_has_one_holder_while_only_some_members_serve_v2() {
-    let mut cluster = Cluster::start(2, &[]).await;
-    cluster.stop(1).await;
-    cluster.run_with(1, &["--enable-v2=false"]);
-    cluster.wait_until_serving(1).await;
-    let [with_v2, without_v2] = [0, 1].map(|it| Ctl::new(&[cluster.addresses()[it]]));
-    let mut holder = without_v2.spawn("lock job");
-    holder.line().await;
-    assert_eq!(with_v2.ok("ls /_locks/job").await.lines().count(), 1);
+async fn the_flag_selects_the_api_or_else_the_variable_or_else_v3() {
+    let (_cluster, ctl) = with_cluster(1, &[]).await;
+    ctl.ok("put a 1").await;
+    ctl.ok("put /a 2").await;
+    for program in ["quoratectl", "etcdctl"] {
+        let start = |variable: &str, line: &str| {
+            Running::start(ctl.command(line).arg0(program).env("ETCDCTL_API", variable))
+        };
+        for (variable, line, expected) in [
+            ("", "get a", "a\n1\n"),
+            ("3", "get a", "a\n1\n"),
+            ("2", "get a", "2\n"),
+            ("2", "get a --api v3", "a\n1\n"),
+            ("3", "--api=v2 get a", "2\n"),
+            ("", "get a --json", r#""value":"MQ==""#),
+            ("3", "-o json get a", r#""value":"MQ==""#),
+            ("2", "get a -w json", r#""value":"2""#),
+            ("", "member list", ", started, "),
+            ("2", "member list", "isLeader=true"),
+            ("", "--version", "API version: 3."),
+            ("2", "--version", "API version: 2"),
+        ] {
+            assert_contains(&start(variable, line).exits(0).await.stdout, expected);
+        }
+        // Only one API has each of these.
+        for variable in ["", "2", "3"] {
+            for line in [
+                "set /b 1",
+                "ls",
+                "rm /b",
+                "put b 1",
+                "del b",
+                "role add r",
+                "role grant r --read --path /a",
+                "role grant-permission r read a",
+                "role remove r",
+                "auth status",
+                "cluster-health",
+            ] {
+                start(variable, line).exits(0).await;
+            }
+        }
+        for (variable, line, message) in [
+            ("", "get a --quorum", "needs --api v2"),
+            ("2", "get a --prefix", "needs --api v3"),
+            ("", "stauts", "'status'"),
+            ("4", "get a", "use 2 or 3"),
+        ] {
+            start(variable, line).fails(exit::FAILURE, message).await;
+        }
+    }
 }
 
 #[tokio::test]
-async fn auth_enable_leaves_v3_keys_to_guests_only_if_v2_is_selected() {
-    let narrow = ["role add guest", "role grant guest --read --path /v2*"];
-    let undo = "undo / --to 2 -y --settle=0s";
-    let (save, from_file) = (
-        "--api v2 snapshot save file",
-        "undo / --from file -y --settle=0s",
-    );
-    let both = ["put /v3 secret", "set /v2 public"];
-    // The name under which quoratectl runs, the commands before `auth enable`, the flags of `auth
-    // enable`, and whether v2 clients without credentials may still read afterwards.
-    for (program, before, selection, admits_guests) in [
-        ("etcdctl", &both[..1], "", false),
-        ("etcdctl", &both, "", false),
-        ("quoratectl", &both, "", false),
-        // The keys come later.
-        ("etcdctl", &[], "", false),
-        ("etcdctl", &both, " --api v2", true),
-        ("etcdctl", &both[1..], "", true),
-        ("etcdctl", &[both, narrow].concat(), "", true),
-        ("quoratectl", &[], "", true),
-        ("etcdctl", &["set /a/b 1", "rm -r /a", undo], "", true),
-        (
-            "etcdctl",
-            &["set /a 1 --ttl 900", "set /a 2", undo],
-            "",
-            true,
-        ),
-        (
-            "quoratectl",
-            &["put /v3 secret", "del /v3", undo],
-            "",
-            false,
-        ),
-        // Neither the key's shape nor the API of the mistake says which API wrote it.
-        ("quoratectl", &["put /v3 secret", "rm /v3", undo], "", false),
-        (
-            "quoratectl",
-            &["put /v3 secret", "set /v3 x", undo],
-            "",
-            false,
-        ),
-        (
-            "quoratectl",
-            &["put /v3 secret", "rm /v3", undo],
-            " --api v2",
-            true,
-        ),
-        (
-            "etcdctl",
-            &["set /registry/a 1", "del /registry/a", undo],
-            "",
-            true,
-        ),
-        ("etcdctl", &["set /a 1", save, "rm /a", from_file], "", true),
-        (
-            "quoratectl",
-            &["put /v3 secret", save, "rm /v3", from_file],
-            "",
-            false,
-        ),
+async fn auth_enable_refuses_guests_whatever_the_name_and_output_flags() {
+    for (program, flags) in [
+        ("quoratectl", ""),
+        ("quoratectl", " --json"),
+        ("quoratectl", " -o json"),
+        ("etcdctl", ""),
     ] {
         let (cluster, ctl) = with_cluster(1, &[]).await;
-        let enable = format!("auth enable{selection}");
-        for line in before.iter().chain(&["user add root:pw", &enable]) {
-            let mut command = ctl.command(line);
-            command.arg0(program).current_dir(cluster.path(""));
-            output_of(&mut command).await;
+        for line in ["user add root:pw", &format!("auth enable{flags}")] {
+            output_of(ctl.command(line).arg0(program)).await;
         }
-        let response = cluster.get(0, "/v2/keys/v2").await;
-        let case = format!("{program} {before:?} {enable}");
-        assert_eq!(response.status != 401, admits_guests, "{case}");
-        ctl.ok("-u root:pw put /later secret").await;
+        ctl.ok("-u root:pw put /registry/a secret").await;
+        let response = cluster.get(0, "/v2/keys/registry/a").await;
+        assert_eq!(response.status, 401, "{program}{flags}");
+        assert_eq!(ctl.ok("-u root:pw role list").await, "root\n");
     }
+}
+
+#[tokio::test]
+async fn the_format_of_a_snapshot_follows_its_flag_or_variable_or_the_programs_name() {
+    let (cluster, ctl) = with_cluster(1, &[]).await;
+    let file = cluster.path("file").display().to_string();
+    let status = format!("snapshot status {file}");
+    for (program, variable, flags, expected) in [
+        ("quoratectl", "", "--api v3", "quorate"),
+        ("quoratectl", "", "-w json", "quorate"),
+        ("quoratectl", "etcd", "--json", "etcd"),
+        ("quoratectl", "quorate", "--format etcd", "etcd"),
+        ("etcdctl", "", "--json", "etcd"),
+        ("etcdctl", "", "--api v2", "etcd"),
+        ("etcdctl", "quorate", "-w json", "quorate"),
+        ("etcdctl", "etcd", "--format quorate", "quorate"),
+    ] {
+        for destination in [&*file, "-"] {
+            let mut save = ctl.command(&format!("snapshot save {destination} {flags}"));
+            save.arg0(program)
+                .env("QUORATECTL_SNAPSHOT_FORMAT", variable);
+            let output = save.output().await.expect("it runs");
+            assert!(output.status.success(), "{output:?}");
+            if destination == "-" {
+                fs::write(&file, output.stdout).expect("written");
+            }
+            assert_eq!(ctl.json(&status).await["format"], expected, "{save:?}");
+        }
+    }
+
+    let (_server, ctl) = with_server(&["--snapshot-format=quorate"]).await;
+    let save = format!("snapshot save --format etcd {file}");
+    ctl.fails(&save, exit::v3::INTERRUPTED, "--snapshot-format")
+        .await;
 }
 
 #[tokio::test]
@@ -367,33 +372,29 @@ async fn undo_does_not_guess_the_api_of_a_value_that_is_older_than_the_history()
     ctl.ok("rm /v3").await;
     let undo = format!("undo / --to {to} -y --settle=0s");
     ctl.warns(&undo, "count as v3's").await;
-    ctl.ok("user add root:pw").await;
-    ctl.warns("auth enable", "v3 keys such as /v3").await;
 }
 
 #[tokio::test]
-async fn auth_enable_needs_an_explicit_api_if_its_flags_are_v2_only() {
+async fn a_miss_names_the_key_that_v2_has_written() {
     let (_server, ctl) = with_server(&[]).await;
-    ctl.ok("put /v3 secret").await;
-    ctl.ok("user add root:pw").await;
-    ctl.rejects("--json auth enable", "--api v3").await;
-    assert!(ctl.ok("auth status").await.contains("false"));
-}
-
-#[tokio::test]
-async fn a_key_that_only_v3_has_is_found_unless_v2_is_selected() {
-    let (_server, ctl) = with_server(&[]).await;
-    for key in ["foo", "/a//b", "/dir/"] {
-        ctl.ok(&format!("put {key} bar")).await;
-        assert_eq!(ctl.ok(&format!("get {key}")).await, format!("{key}\nbar\n"));
+    ctl.ok("set foo x").await;
+    for (line, stdout) in [("get foo", ""), ("get f --prefix", ""), ("del foo", "0\n")] {
+        let finished = ctl.exits(line, 0).await;
+        assert_eq!(finished.stdout, stdout);
+        assert_contains(&finished.stderr, "/foo exists");
     }
-    assert_eq!(ctl.ok("get f g").await, "foo\nbar\n");
-    ctl.request_fails("get missing", "Key not found").await;
-    ctl.request_fails("--api v2 get foo", "Key not found").await;
-    let index = ctl.set("/foo").await;
-    assert_eq!(ctl.ok("get foo").await, ctl.ok("--api v2 get /foo").await);
-    let watch = format!("watch foo --after-index {}", index - 1);
-    ctl.warns(&watch, "ETCDCTL_API=3").await;
+    ctl.ok("put foo y").await;
+    for line in ["get foo", "get /foo", "get missing"] {
+        assert_eq!(ctl.exits(line, 0).await.stderr, "", "{line}");
+    }
+}
+
+#[tokio::test]
+async fn the_env_file_of_an_earlier_init_causes_no_warning() {
+    let (_server, ctl) = with_server(&[]).await;
+    let mut command = ctl.command("put a 1");
+    command.envs([("ETCDCTL_API", "3"), ("QUORATECTL_STRICT_OUTPUT", "true")]);
+    assert_eq!(Running::start(&mut command).exits(0).await.stderr, "");
 }
 
 #[tokio::test]
@@ -457,11 +458,9 @@ async fn piped_output_keeps_unicode_spaces() {
 }
 
 #[tokio::test]
-async fn dev_selects_v3_and_ends_with_its_endpoints() {
+async fn dev_ends_with_its_endpoints() {
     let mut dev = Ctl(String::new()).spawn("dev --members 1 --port 0");
     while !dev.line().await.contains("is ready") {}
-    assert_eq!(dev.line().await, "export ETCDCTL_API=3");
-    assert_eq!(dev.line().await, "export QUORATECTL_STRICT_OUTPUT=true");
     let last = dev.line().await;
     let endpoints = last.strip_prefix("export ETCDCTL_ENDPOINTS=").expect(&last);
     Ctl(endpoints.to_owned()).ok("put foo bar").await;

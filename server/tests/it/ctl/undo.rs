@@ -213,8 +213,8 @@ async fn expired_keys_are_made_permanent_only_on_request() {
     respond(&mut undo, "yes\n").await;
     assert_shows(&undo.exits(0).await, "expired   /d/late ");
     assert_eq!(contents(&client).await.1.len(), 3);
-    assert_eq!(ctl.ok("get /d/sub/_hidden").await, "value\n");
-    let ttl = ctl.json("get /d/long").await["node"]["ttl"].as_u64();
+    assert_eq!(ctl.ok("--api v2 get /d/sub/_hidden").await, "value\n");
+    let ttl = ctl.json("--api v2 get /d/long").await["node"]["ttl"].as_u64();
     assert!((Some(800)..=Some(1001)).contains(&ttl), "{ttl:?}");
 
     for restored in [3, 0] {
@@ -277,7 +277,7 @@ async fn keys_end_with_their_directories_from_history_and_from_a_backup() {
         for restored in [2, 0] {
             assert_eq!(ctl.json(&undo("/")).await["restored"], restored);
         }
-        let ttl = ctl.json("get /long/sub/a").await["node"]["ttl"].as_u64();
+        let ttl = ctl.json("--api v2 get /long/sub/a").await["node"]["ttl"].as_u64();
         assert!((Some(800)..=Some(1001)).contains(&ttl), "{ttl:?}");
         assert_eq!(get(&client, "/plain/sub/a").await.expect("a key").lease, 0);
     }
@@ -303,7 +303,7 @@ async fn a_mistaken_ttl_is_removed_from_a_key_and_reported_for_a_directory() {
     let undo = |prefix: &str| format!("undo {prefix} --to {time} -y --settle 0");
     assert_eq!(ctl.json(&undo("/keys/")).await["restored"], 2);
     for key in ["kept", "lost"] {
-        let node = &ctl.json(&format!("get /keys/{key}")).await["node"];
+        let node = &ctl.json(&format!("--api v2 get /keys/{key}")).await["node"];
         assert_eq!(
             (node["value"].as_str(), node["ttl"].as_u64()),
             (Some("v"), None)
@@ -326,7 +326,7 @@ async fn a_directory_that_hides_a_restored_key_is_reported() {
         .await;
     ctl.ok("rm --recursive /a").await;
     ctl.ok(&undo).await;
-    assert_eq!(ctl.json("get /a").await["node"]["value"], "v");
+    assert_eq!(ctl.json("--api v2 get /a").await["node"]["value"], "v");
 }
 
 #[tokio::test]
@@ -486,7 +486,7 @@ async fn a_backup_or_an_etcd_snapshot_stands_in_for_lost_history() {
     put_leased(&client, b"/app/\xff", b"\0", 7).await;
     ctl.ok("set /app/a 1").await;
     ctl.ok("set /app/ttl 1 --ttl 1000").await;
-    for save in ["snapshot save", "--api v3 snapshot save"] {
+    for save in ["snapshot save", "snapshot save --format etcd"] {
         ctl.ok(&format!("{save} {file}")).await;
         let (revision, mut expected) = contents(&client).await;
         ctl.ok("del --prefix /app/").await;

@@ -314,7 +314,7 @@ async fn names_stay_text_in_the_terminal() {
             r"\u{202e}<b>/key = \u{2066}\u{200b}\u{3164}\u{e0041}",
         ),
         ("undo / --to 1 --dry-run", r"\u{202e}"),
-        ("tree", r"\u{202e}"),
+        ("--api v2 tree", r"\u{202e}"),
         ("--api v3 tree", r"\u{202e}"),
         ("top --last 10m --by prefix", ESCAPED),
         ("top --last 10m --by request", ESCAPED),
@@ -327,10 +327,11 @@ async fn names_stay_text_in_the_terminal() {
         assert!(is_plain && text.contains(expected), "{command}: {text}");
     }
     assert_eq!(
-        ctl.ok(&format!("get {HOSTILE}")).await,
+        ctl.ok(&format!("--api v2 get {HOSTILE}")).await,
         format!("{value}\n")
     );
-    ctl.request_fails("get /\u{202e}", r"(/\u{202e})").await;
+    ctl.request_fails("--api v2 get /\u{202e}", r"(/\u{202e})")
+        .await;
 }
 
 #[tokio::test]

@@ -101,37 +101,3 @@ async fn v3_holders_take_turns_and_stop_when_their_key_is_deleted() {
     let number = |text: &str| text.parse::<u64>().expect("a token");
     assert!(number(&second.line().await) > number(token));
 }
-
-/// The v2 and v3 locks of one name are separate. To protect existing scripts, a v3 contender also
-/// takes the v2 lock, unless it has `--api v3`. With `ETCDCTL_API=3`, it does so only if the v2
-/// lock's directory exists.
-#[tokio::test]
-async fn a_v3_contender_also_takes_the_v2_lock_unless_it_has_api_v3() {
-    let (_server, ctl) = with_server(&[]).await;
-    let mut v2_holder = ctl.spawn("lock job");
-    v2_holder.line().await;
-    // Only v3 accepts a command without `--`, so this contender is a v3 one.
-    ctl.fails("lock --wait 0 job true", exit::LOCK_BUSY, "/_locks/job")
-        .await;
-    let start_with_etcdctl_api_3 =
-        |arguments| super::Running::start(ctl.command(arguments).env("ETCDCTL_API", "3"));
-    start_with_etcdctl_api_3("lock --wait 0 job -- true")
-        .exits(exit::LOCK_BUSY)
-        .await;
-    ctl.ok("--api v3 lock --wait 0 job true").await;
-    v2_holder.signal(Signal::INT);
-    v2_holder.exits(0).await;
-
-    // This holder excludes the contenders of both APIs.
-    let mut holder_of_both = start_with_etcdctl_api_3("lock job");
-    assert!(holder_of_both.line().await.starts_with("job/"));
-    ctl.fails("lock --wait 0 job -- true", exit::LOCK_BUSY, "/_locks/job")
-        .await;
-    ctl.fails("--api v3 lock --wait 0 job true", exit::LOCK_BUSY, "job/")
-        .await;
-    // This name has no v2 directory, and must not get one.
-    start_with_etcdctl_api_3("lock unused -- true")
-        .exits(0)
-        .await;
-    assert_eq!(ctl.ok("ls /_locks").await, "/_locks/job\n");
-}

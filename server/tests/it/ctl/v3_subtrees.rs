@@ -64,7 +64,6 @@ async fn a_tree_shows_every_key() {
 
     let server = start_with_keys(&[]).await;
     let ctl = Ctl::new(&[server.address]);
-    ctl.warns("tree", "all but 5 of the keys").await;
     assert_eq!(ctl.ok("tree app").await, app);
 }
 

@@ -5,7 +5,6 @@ use std::process::{Command, Output};
 use serde_json::{Value, json};
 
 use super::folders::Folders;
-use crate::support::assert_contains;
 use crate::support::cluster::free_port;
 use crate::support::programs::ctl_program;
 
@@ -64,12 +63,9 @@ fn no_output_flag_changes_the_api() {
             }
         }
     }
-    let refused = shell(&folders, "$ctl snapshot save other -w fields");
-    assert_contains(
-        &String::from_utf8_lossy(&refused.stderr),
-        "no output format",
-    );
-    assert!(!folders.path("other").exists());
+    // A format that only etcdctl has does not bring etcd's file format with it.
+    let script = "$ctl snapshot save other -w fields >/dev/null; $ctl snapshot status other --json";
+    assert_eq!(json_of(&folders, script)["format"], "quorate");
 }
 
 #[test]
@@ -82,39 +78,13 @@ fn json_is_printed_where_etcdctl_has_only_text() {
         "user get root --detail",
         "cluster-health",
         "cert list .",
-        "--api v3 snapshot save file",
+        "snapshot save --format etcd file",
     ] {
         json_of(&folders, &format!("$ctl {line} -w json"));
     }
     // Its verdict depends on the machine.
     let check = "$ctl check perf --duration 100ms --auto-compact -w json || true";
     assert!(json_of(&folders, check)["passed"].is_boolean());
-}
-
-#[test]
-fn released_lines_keep_their_output() {
-    let folders = Folders::with_data("a");
-    let (old, new) = ("unset QUORATECTL_STRICT_OUTPUT", "true");
-    for (environment, script, expected) in [
-        (old, "$ctl get /kept --json", r#"{"action":"get""#),
-        (old, "$ctl tree -w json", r#""dir":true"#),
-        (old, "$ctl compaction 2 -w json", "compacted revision 2"),
-        (old, "$ctl snapshot save file -w json", "Snapshot saved at"),
-        (old, "$ctl set /a -w json", "-w\n"),
-        (new, "$ctl set /a -w", "-w\n"),
-        (new, "$ctl set /a -wide", "-wide\n"),
-        (new, "$ctl get /kept", "/kept\nyes\n"),
-        (
-            new,
-            "$ctl snapshot save a.db; $ctl snapshot status a.db --json",
-            r#""quorate""#,
-        ),
-        (new, "ETCDCTL_API=2 $ctl member list", "isLeader=true"),
-    ] {
-        let output = shell(&folders, &format!("{environment}; {script}"));
-        assert!(output.status.success(), "{script}: {output:?}");
-        assert_contains(&String::from_utf8_lossy(&output.stdout), expected);
-    }
 }
 
 #[test]

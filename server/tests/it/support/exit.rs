@@ -22,5 +22,6 @@ pub(crate) const TERMINATED: i32 = 143;
 pub(crate) mod v3 {
     pub(crate) const INVALID_INPUT: i32 = 3;
     pub(crate) const UNSUPPORTED: i32 = 4;
+    pub(crate) const INTERRUPTED: i32 = 5;
     pub(crate) const BAD_ARGUMENTS: i32 = 128;
 }

@@ -154,8 +154,8 @@ impl Lab {
 async fn a_refused_membership_change_is_not_called_an_internal_error() {
     let (_cluster, ctl) = with_cluster(1, &[]).await;
     for (line, reason) in [
-        ("member remove m0", "vot"),
-        ("member promote m0", "learner"),
+        ("--api v2 member remove m0", "vot"),
+        ("--api v2 member promote m0", "learner"),
     ] {
         let error = ctl.spawn(line).finish().await.stderr;
         assert!(
@@ -190,7 +190,7 @@ async fn the_advice_of_a_member_that_cannot_start_works() {
 
     let mut lab = Lab::start(3, &["access", "backup"]).await;
     let wal_dir = format!("--wal-dir={}", lab.path("disk"));
-    let add = format!("member add m2 {}", lab.cluster.peer_url(2));
+    let add = format!("member add m2 --peer-urls {}", lab.cluster.peer_url(2));
     lab.expect("healthy").await;
     // What is lost (the data directory, the `--wal-dir` or the link to it), and the advice.
     for (lost, advice) in [

@@ -189,7 +189,7 @@ impl Lab {
     /// Waits until a member responds, and runs a command. quoratectl retries other errors itself.
     async fn eventually_ok(&self, line: &str) -> String {
         let responds = || async {
-            let finished = self.ctl_at(&self.endpoints, "member list").await;
+            let finished = self.ctl_at(&self.endpoints, "--api v2 member list").await;
             (finished.code == Some(0)).then_some(())
         };
         self.cluster.until("a member responds", responds).await;
@@ -349,7 +349,7 @@ impl Lab {
         let mut has_data = Vec::new();
         for &member in &writable {
             let get = async |key: &str| {
-                let line = format!("--no-sync get {key}");
+                let line = format!("--api v2 --no-sync get {key}");
                 self.ctl_at(&[member], &line).await.stdout
             };
             if !get(&format!("/probe/{first}")).await.starts_with(&value) {
@@ -360,7 +360,7 @@ impl Lab {
         self.ctl_at(&[first], "--no-sync rm -r /probe").await;
         let is_complete = self.running.iter().all(|it| writable.contains(it));
         let lacks_member = self.endpoints.iter().any(|it| !writable.contains(it))
-            && self.ok("member list").await.lines().count() > writable.len();
+            && self.ok("--api v2 member list").await.lines().count() > writable.len();
         if !has_data.contains(&true) {
             Service::Reverted
         } else if has_data.contains(&false) {

@@ -170,7 +170,7 @@ async fn routine_changes_raise_no_alarm() {
         assert_eq!(lab.cluster.put(0, target, "").await.status, 412);
     }
     let new = lab.cluster.allocate();
-    let add = format!("member add m3 {}", lab.cluster.peer_url(new));
+    let add = format!("member add m3 --peer-urls {}", lab.cluster.peer_url(new));
     lab.ok(&add).await;
     lab.run(new, &[JOIN]);
     lab.expect("healthy").await;
@@ -190,13 +190,13 @@ async fn leader_priority_is_shown() {
     for (line, text) in [
         ("status", "PRIORITY"),
         ("doctor --min-free-disk=0", "m0 has leader priority 7"),
-        ("--json member list", r#""leaderPriority":7"#),
+        ("--api v2 --json member list", r#""leaderPriority":7"#),
         ("--api v3 member list -w table", " 7 |"),
     ] {
         let is_shown = async || lab.ctl_at(&[1], line).await.stdout.contains(text);
         lab.cluster.eventually(line, is_shown).await;
     }
-    assert!(!lab.ok("member list").await.contains("Priority"));
+    assert!(!lab.ok("--api v2 member list").await.contains("Priority"));
     let simple = lab.ok("--api v3 member list").await;
     assert!(simple.lines().all(|it| it.ends_with("false")), "{simple}");
     for api in ["v2", "v3"] {

@@ -107,7 +107,7 @@ async fn members_are_restarted_replaced_and_removed() {
 
     let new = lab.cluster.allocate();
     let url = lab.cluster.peer_url(new);
-    lab.ok(&format!("member add m3 {url}")).await;
+    lab.ok(&format!("member add m3 --peer-urls {url}")).await;
     let findings = lab.expect("a member has not joined").await;
     lab.follow(findings.with(Advice::StartOrRemove)).await;
     lab.endpoints.push(new);
@@ -226,7 +226,7 @@ async fn a_survivor_is_forced_although_the_backup_is_newer() {
     lab.endpoints = vec![0, 1, 2];
     lab.restore(&findings).await;
     lab.expect("restored").await;
-    assert_eq!(lab.ok("get /late").await.trim(), "only-there");
+    assert_eq!(lab.ok("--api v2 get /late").await.trim(), "only-there");
 }
 
 #[tokio::test]
@@ -296,7 +296,7 @@ async fn members_were_added_after_the_last_checkpoint() {
     let mut lab = Lab::start(1, &["access", "backup", "member", "peers"]).await;
     lab.restart(0, &[]).await;
     let new = lab.cluster.allocate();
-    let add = format!("member add m1 {}", lab.cluster.peer_url(new));
+    let add = format!("member add m1 --peer-urls {}", lab.cluster.peer_url(new));
     lab.eventually_ok(&add).await;
     lab.run(new, &[JOIN]);
     lab.endpoints.push(new);
@@ -408,7 +408,7 @@ async fn all_disks_are_lost_and_the_clock_is_behind() {
     lab.run(0, &[]);
     let findings = lab.expect("restarted empty, with the clock behind").await;
     lab.restore(&findings).await;
-    lab.eventually_ok("get /data").await;
+    lab.eventually_ok("--api v2 get /data").await;
 }
 
 #[tokio::test]
@@ -445,7 +445,7 @@ async fn snapshots_fail_and_succeed() {
     lab.ok("export /").await;
     lab.expect("a snapshot has failed").await;
 
-    let save = format!("--api v3 snapshot save {}", lab.path("snapshot"));
+    let save = format!("snapshot save --format etcd {}", lab.path("snapshot"));
     lab.ok(&save).await;
     lab.expect("a snapshot exists").await;
     lab.kill(0);
@@ -699,7 +699,7 @@ async fn clients_get_passwords() {
     let target = "/admin/health?details=true";
     assert_eq!(lab.cluster.get(0, target).await.status, 401);
     lab.credentials = "-u app:secret ".to_owned();
-    assert_eq!(lab.ok("get /data").await.trim(), DATA);
+    assert_eq!(lab.ok("--api v2 get /data").await.trim(), DATA);
 }
 
 #[tokio::test]
