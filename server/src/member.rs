@@ -100,6 +100,7 @@ impl Member {
             passwords: Passwords::new(
                 TokenLifetimes::new(v3.extends_tokens.then_some(v3.token_ttl)),
                 jwts,
+                v3.bcrypt_cost,
             ),
         }
     }

@@ -19,7 +19,7 @@
 
 use alloc::sync::Arc;
 
-use super::{AuthEdit, Operation, Payload, Value};
+use super::{AuthEdit, Operation, Payload, RevisionAnchor, Value};
 use crate::ids::Index;
 
 /// Separates the random bytes of a secret from the suffix.
@@ -51,7 +51,7 @@ impl<'a> KeptRevision<'a> {
 }
 
 impl AuthEdit {
-    /// Sets the token secret, and keeps [`Auth::revision`](crate::store::Auth::revision) at
+    /// Sets the token secret, and keeps [`Auth::log_revision`](crate::store::Auth::log_revision) at
     /// `revision`. The command must be [admitted](super::Command::admitted) under the users and
     /// roles that have this revision, and must not change them.
     #[must_use]
@@ -68,7 +68,7 @@ impl AuthEdit {
 
 impl Payload {
     /// The payload as a leader appends it at the index `entry`: a token secret that keeps a
-    /// revision gets that index, and anything else is unchanged.
+    /// revision gets that index, as does a [`RevisionAnchor`], and anything else is unchanged.
     pub(crate) fn appended_at(mut self, entry: Index) -> Self {
         if let Self::Command(command) = &mut self
             && matches!(command.operation, Operation::Authorize(_))
@@ -79,6 +79,11 @@ impl Payload {
                     && let Some(kept) = KeptRevision::parse(secret)
                 {
                     *edit = KeptRevision { entry, ..kept }.to_edit();
+                } else if let AuthEdit::Grants(role, grants) = &*edit
+                    && role == RevisionAnchor::HOLDER
+                    && let Some(anchor) = RevisionAnchor::parse(grants)
+                {
+                    *edit = RevisionAnchor { entry, ..anchor }.to_edit();
                 }
             }
         }

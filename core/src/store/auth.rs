@@ -31,9 +31,10 @@ use super::tracker::ChangeTracker;
 use crate::encoding;
 use crate::ids::Index;
 use crate::protocol::v3::MoveState;
-use crate::protocol::{AuthEdit, Grant, KeptRevision, Role, User};
+use crate::protocol::{AuthEdit, Grant, KeptRevision, RevisionAnchor, Role, User};
 use permissions::Coverage;
 use v3_state::V3State;
+pub(super) use v3_state::grants_name;
 
 /// A v2 access to be authorized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,11 +104,36 @@ impl Auth {
         self.head.changed
     }
 
-    /// etcd's auth revision, below which tokens are outdated. It is at least one, and normally
+    /// etcd's auth revision, below which tokens are outdated. It is [`Auth::log_revision`], or in
+    /// a restored cluster the source's revision plus the growth of that since.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        let own = self.log_revision();
+        self.anchor().map_or(own, |anchor| {
+            let growth = own.saturating_sub(anchor.entry.0);
+            anchor.revision.saturating_add(growth)
+        })
+    }
+
+    /// In a restored cluster, an edit with which a command leaves [`Auth::revision`] as it is. The
+    /// command must be admitted under this state, and must end no token. A leader of release 0.6.0
+    /// does not fill in the entry's index, so the revision then rises.
+    #[must_use]
+    pub fn edit_keeping_revision(&self) -> Option<AuthEdit> {
+        let (revision, entry) = (self.revision(), Index::ZERO);
+        self.anchor()
+            .map(|_| RevisionAnchor { revision, entry }.to_edit())
+    }
+
+    fn anchor(&self) -> Option<RevisionAnchor> {
+        RevisionAnchor::parse(self.grants(RevisionAnchor::HOLDER))
+    }
+
+    /// The auth revision by this cluster's log alone. It is at least one, and normally
     /// [`Auth::changed`]. If the last change was [`AuthEdit::token_secret_keeping`], it is instead
     /// the earlier revision that this edit recorded, so that existing tokens stay valid.
     #[must_use]
-    pub fn revision(&self) -> u64 {
+    pub fn log_revision(&self) -> u64 {
         let kept = self.token_secret().and_then(KeptRevision::parse);
         kept.filter(|kept| kept.entry == self.changed())
             .map_or(self.changed().0, |kept| kept.revision)

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use recovery::safe_index;
 
-use super::auth::MOVE_ROW;
+use super::auth::{MOVE_ROW, grants_name};
 use super::cluster::ClusterRow;
 use super::key::Key;
 use super::row::{FORMAT, hash_encoded};
@@ -30,6 +30,7 @@ use super::{
 use crate::encoding;
 use crate::ids::{ChangeId, Index, LeaseId, LogId, Term, V2Index};
 use crate::membership::ClusterFormat;
+use crate::protocol::RevisionAnchor;
 use crate::store::SystemTable;
 use crate::time::{ClusterTime, Duration};
 
@@ -119,6 +120,24 @@ impl Record {
         let mut content = Vec::new();
         encoding::put(&mut content, &MoveState::RESTORED);
         Self::AuthRow(Value::new(MOVE_ROW), content.into())
+    }
+
+    /// The record that makes a restored cluster continue at this [`Auth::revision`]. It is the last
+    /// one of a backup in cluster format 3. `None` for the revision at which any cluster starts.
+    #[must_use]
+    pub fn for_auth_revision(revision: u64) -> Option<Self> {
+        let (mut content, entry) = (Vec::new(), RESTORED_AT.index);
+        encoding::put(&mut content, &RevisionAnchor { revision, entry }.to_edit());
+        let full_name = grants_name(RevisionAnchor::HOLDER);
+        let name = Value::new(&full_name[SystemTable::Auth.prefix().len()..]);
+        (revision > entry.0).then(|| Self::AuthRow(name, content.into()))
+    }
+
+    /// Whether this is a record from [`Record::for_auth_revision`].
+    #[must_use]
+    pub fn is_auth_revision(&self) -> bool {
+        matches!(self, Self::AuthRow(..))
+            && self.row_key() == RowKey::Key(grants_name(RevisionAnchor::HOLDER))
     }
 
     /// The key or directory that this record describes, if any.

@@ -337,6 +337,8 @@ const SECURITY: &[Flag] = &[
         "simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE. Use extends only simple \
          tokens; ttl=TIME sets the lifetime."),
     flag(Supported, "auth-token-ttl", "SECONDS", "300", "Lifetime of a v3 token."),
+    flag(Supported, "bcrypt-cost", "COUNT", "10",
+        "Cost of hashing a new password, from 4 to 12; up to 31 counts as 12."),
     flag(Supported, "cors", "ORIGINS", "*",
         "Comma-separated origins of the web pages that may use this server."),
     flag(Supported, "host-whitelist", "HOSTS", "*",
@@ -397,7 +399,6 @@ const LOGGING: &[Flag] = &[
     ignored("enable-pprof", ""),
     ignored("logger", "NAME"),
     ignored("log-package-levels", "LEVELS"),
-    ignored("bcrypt-cost", "COUNT"),
 ];
 
 #[rustfmt::skip]

@@ -32,6 +32,8 @@ pub struct V3Options {
     pub token_ttl: Duration,
     /// Whether each use of a token restarts its lifetime.
     pub extends_tokens: bool,
+    /// The cost of hashing a new password, as given.
+    pub bcrypt_cost: u64,
     #[doc(hidden)]
     pub jwt_key: Option<Arc<JwtKey>>,
     /// Whether `--auth-token` names only a public key, even an unusable one.
@@ -86,6 +88,7 @@ impl V3Options {
             auto_compaction: flags.read("auto-compaction-retention", retention)?,
             token_ttl: token_ttl.min(INTERVAL_MAX),
             extends_tokens: flags.text("auth-token").starts_with("simple"),
+            bcrypt_cost: flags.read("bcrypt-cost", values::count)?,
             jwt_key: jwt_key.map(Arc::new),
             is_verify_only,
             etcd_snapshots: flags.one_of("snapshot-format", [true, false]),

@@ -27,9 +27,9 @@ use std::time::{Duration, Instant};
 use std::{fmt, mem};
 
 use argon2::Argon2;
+use argon2::password_hash::PasswordVerifier as _;
 use argon2::password_hash::phc::PasswordHash;
-use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
-use bcrypt::HashParts;
+use bcrypt::{HashParts, Version};
 use quorate_backup::etcd::BCRYPT_COSTS;
 use quorate_util::random;
 use ring::hmac;
@@ -55,10 +55,15 @@ const PENALTY_FACTOR: u32 = 9;
 /// The most memory, in KiB, and the most passes that an imported Argon2 hash may use.
 const ARGON2_MAX: (u32, u32) = (64 << 10, 4);
 
-/// A dummy hash that is checked for unknown users, so that timing does not reveal whether a user
-/// exists. Its password is unknown.
-const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$\
-                      bm9ib2R5IGlzIGhlcmU$h1NfLrFPDz2tTzk0N9RZXLHdmBzv8r9uYAi8dPcXbSQ";
+/// bcrypt ignores the bytes after these, so etcd refuses a longer password.
+const PASSWORD_BYTES_MAX: usize = 72;
+
+/// etcd's default for `--bcrypt-cost`.
+const DEFAULT_COST: u32 = 10;
+
+/// The salt and digest of the hash that is checked for unknown users, so that timing does not
+/// reveal whether a user exists. Its password is unknown.
+const DUMMY_DIGEST: &str = "Zk3xq0V1d9yJ7uPa5sLw2eH8mTn4bRc6gYf1iKo0vXz9jQe7hUd3a";
 
 /// Why a password could not be checked or hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,6 +74,9 @@ pub enum PasswordError {
     /// The password is itself a hash, but a malformed one or one that is too expensive to check.
     #[error("quorate: the password hash is malformed or its cost is too high")]
     Unfit,
+    /// bcrypt would ignore the end of the password. The text is etcd's.
+    #[error("bcrypt: password length exceeds {PASSWORD_BYTES_MAX} bytes")]
+    TooLong,
 }
 
 /// Checks passwords, and tracks the use of the tokens issued for them. Clones share their state.
@@ -81,6 +89,9 @@ impl std::panic::UnwindSafe for Passwords {}
 
 struct Shared {
     key: hmac::Key,
+    /// The bcrypt cost of new hashes.
+    cost: u32,
+    dummy_hash: String,
     name_hasher: RandomState,
     /// The queues for existing users. Each pauses after a wrong password.
     queues: [Queue; QUEUE_COUNT],
@@ -126,13 +137,20 @@ impl fmt::Debug for Passwords {
 
 impl Default for Passwords {
     fn default() -> Self {
-        Self::new(TokenLifetimes::default(), None)
+        Self::new(TokenLifetimes::default(), None, DEFAULT_COST.into())
     }
 }
 
 impl Passwords {
-    pub(crate) fn new(tokens: TokenLifetimes, jwts: Option<JwtVerifier>) -> Self {
+    /// `cost` is `--bcrypt-cost`. As in etcd, one that bcrypt does not define means the default.
+    pub(crate) fn new(tokens: TokenLifetimes, jwts: Option<JwtVerifier>, cost: u64) -> Self {
+        let cost = match u32::try_from(cost) {
+            Ok(cost @ 4..=31) => cost.min(*BCRYPT_COSTS.end()),
+            Ok(_) | Err(_) => DEFAULT_COST,
+        };
         Self(Arc::new(Shared {
+            cost,
+            dummy_hash: format!("$2b${cost:02}${DUMMY_DIGEST}"),
             key: hmac::Key::new(hmac::HMAC_SHA256, &random::bytes::<32>()),
             name_hasher: RandomState::new(),
             queues: std::array::from_fn(|_| Queue::default()),
@@ -217,7 +235,8 @@ impl Passwords {
         if let Some(known) = self.0.worker.cached_result(&cache_key) {
             return Ok(known);
         }
-        let (password, hash) = (password.to_vec(), hash.unwrap_or(DUMMY_HASH).to_owned());
+        let hash = hash.unwrap_or(&self.0.dummy_hash).to_owned();
+        let password = password.to_vec();
         let shared = Arc::clone(&self.0);
         let check = tokio::spawn(async move {
             // The next check of this address must see the result of this one.
@@ -261,10 +280,13 @@ impl Passwords {
         if is_hash(&password)? {
             return Ok(password);
         }
+        if password.len() > PASSWORD_BYTES_MAX {
+            return Err(PasswordError::TooLong);
+        }
         let head = reach_head(&self.0.new_passwords).await?;
-        let shared = Arc::clone(&self.0);
+        let (shared, cost) = (Arc::clone(&self.0), self.0.cost);
         let hash = tokio::spawn(async move {
-            let hash = shared.worker.work(move || hash(password.as_bytes())).await;
+            let hash = shared.worker.work(move || hash(&password, cost)).await;
             drop(head);
             hash
         });
@@ -273,7 +295,7 @@ impl Passwords {
 
     fn cache_key(&self, name: &str, password: &[u8], hash: Option<&str>) -> CacheKey {
         let mut context = hmac::Context::with_key(&self.0.key);
-        let hash = hash.unwrap_or(DUMMY_HASH);
+        let hash = hash.unwrap_or(&self.0.dummy_hash);
         for part in [name.as_bytes(), password, hash.as_bytes()] {
             context.update(&(part.len() as u64).to_le_bytes());
             context.update(part);
@@ -358,11 +380,17 @@ impl LruSet {
     }
 }
 
-fn hash(password: &[u8]) -> String {
-    let hash: PasswordHash = Argon2::default()
-        .hash_password(password)
-        .expect("the system has random numbers, and the parameters are its own");
-    hash.to_string()
+/// etcd can verify the result, so a password still works after its data is restored there.
+fn hash(password: &str, cost: u32) -> String {
+    let hash = bcrypt::hash_with_salt(password, cost, random::bytes::<16>());
+    hash.expect("the cost is valid")
+        .format_for_version(Version::TwoB)
+}
+
+/// Whether quorate made this hash. etcd labels the same algorithm `2a`, and releases up to 0.6.0
+/// used Argon2.
+pub(crate) fn is_own_hash(hash: &str) -> bool {
+    hash.starts_with("$2b$") || hash.starts_with("$argon2")
 }
 
 fn verify(password: &[u8], hash: &str) -> bool {
@@ -391,6 +419,7 @@ pub(crate) fn is_hash(text: &str) -> Result<bool, PasswordError> {
 
 #[cfg(test)]
 mod tests {
+    use argon2::password_hash::PasswordHasher as _;
     use futures_util::FutureExt as _;
 
     use super::*;
@@ -398,12 +427,32 @@ mod tests {
     /// The hash that etcd stores for the password "rp".
     const FROM_ETCD: &str = "$2a$10$7JWmjzdEWU.FiN3/9HibFO57c03Vxh9UPN1P12MGyfY9JKXthU81.";
 
+    /// A hash as releases up to 0.6.0 stored it.
+    fn argon2_hash(password: &str) -> String {
+        let hash: PasswordHash = Argon2::default()
+            .hash_password(password.as_bytes())
+            .expect("valid parameters");
+        hash.to_string()
+    }
+
+    #[tokio::test]
+    async fn new_hashes_and_the_dummy_have_the_configured_cost() {
+        for (flag, cost) in [(4, 4), (0, 10), (13, 12), (32, 10)] {
+            let passwords = Passwords::new(TokenLifetimes::default(), None, flag);
+            let (new, dummy) = (passwords.hash("rp".into()).await, &passwords.0.dummy_hash);
+            for hash in [&new.expect("a hash"), dummy] {
+                assert_eq!(hash.parse::<HashParts>().unwrap().get_cost(), cost);
+            }
+            assert_eq!(bcrypt::verify("rp", dummy).ok(), Some(false));
+        }
+    }
+
     #[tokio::test]
     async fn passwords_are_verified_against_every_hash_format() {
         let passwords = Passwords::default();
         let ours = passwords.hash("rp".into()).await.expect("no hash");
-        assert!(ours.starts_with("$argon2id$"), "{ours}");
-        for hash in [&ours, FROM_ETCD] {
+        assert!(ours.starts_with("$2b$10$"), "{ours}");
+        for hash in [&ours, FROM_ETCD, &argon2_hash("rp")] {
             for _ in 0..2 {
                 let right = passwords.is_right("root", b"rp", Some(hash)).await;
                 assert_eq!(right, Ok(true), "{hash}");
@@ -431,12 +480,13 @@ mod tests {
         let passwords = Passwords::default();
         let kept = passwords.hash(FROM_ETCD.into()).await;
         assert_eq!(kept.as_deref(), Ok(FROM_ETCD));
-        assert_eq!(is_hash(DUMMY_HASH), Ok(true));
+        let argon2 = argon2_hash("rp");
+        assert_eq!(is_hash(&argon2), Ok(true));
         for cost in ["$20$", "$03$"] {
             let other = FROM_ETCD.replace("$10$", cost);
             assert_eq!(is_hash(&other), Err(PasswordError::Unfit), "{other}");
         }
-        let costly = DUMMY_HASH.replace("m=19456", "m=1945600");
+        let costly = argon2.replace("m=19456", "m=1945600");
         assert_eq!(is_hash(&costly), Err(PasswordError::Unfit));
         for text in ["", "rp", "$2a$10$short", "$argon2id$", "$1$abc$def"] {
             assert_eq!(is_hash(text), Ok(false), "{text}");

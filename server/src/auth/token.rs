@@ -139,7 +139,7 @@ pub(crate) fn issue(auth: &Auth, user: &str, ttl: Duration) -> Option<String> {
     Some(format!("{}.{expiry}.{signature}", BASE64.encode(user)))
 }
 
-/// An edit that installs a random signing key, and keeps the auth revision at `revision`.
+/// An edit that installs a random signing key, and keeps [`Auth::log_revision`] at `revision`.
 pub(crate) fn new_secret(revision: u64) -> AuthEdit {
     AuthEdit::token_secret_keeping(revision, &random::bytes::<32>())
 }

@@ -23,6 +23,8 @@ pub(crate) async fn share_passwords(node: &Node, data_dir: &Path) -> bool {
         let auth = node.auth();
         let users = names.iter().filter_map(|it| auth.users().get_key_value(it));
         let edits = users.map(|(name, user)| AuthEdit::User(name.clone(), Some(User::clone(user))));
+        // No password changes, so the JWTs that etcd accepted stay valid.
+        let edits = edits.chain(auth.edit_keeping_revision());
         let command = Command {
             client: None,
             // The entry is refused if a client has changed a user meanwhile.

@@ -142,9 +142,9 @@ def generate(program: str, archive: Path, stop: signal.Signals, flags: list[str]
                 first_index = next_index(db, "purged")
                 must(db, "POST /admin/purge", '{"revision":"now"}')
             must(db, "PUT /v2/auth/users/root", '{"user":"root","password":"secret"}')
+            # Up to 0.6.0, a guest role that is missing would get all keys.
+            must(db, "PUT /v2/auth/roles/guest", '{"role":"guest"}')
             must(db, "PUT /v2/auth/enable")
-            revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
-            must(db, "PUT /v2/auth/roles/guest", json.dumps(revoke))
             exchanges = populate(db, "first")
             if "--lost-slice" in flags:
                 must(db, f"PUT /v2/keys/_lost?value={LOST_VALUE}")

@@ -50,6 +50,7 @@ scenario('a user with v2 patterns sees those keys and their TTLs', async ({ db, 
   await db.v2('PUT', '/other?value=x');
   for (const [path, body] of Object.entries({
     'roles/app': { role: 'app', permissions: { kv: { read: ['/app/*'], write: [] } } },
+    'roles/guest': { role: 'guest', permissions: { kv: { read: ['/*'], write: ['/*'] } } },
     'users/root': { user: 'root', password },
     'users/alice': { user: 'alice', password, roles: ['app'] },
     'enable': {},

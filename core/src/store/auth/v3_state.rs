@@ -6,7 +6,6 @@
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
-use super::rules::HOLDER;
 use super::{Auth, AuthEdit, Grant, record};
 use crate::encoding;
 use crate::store::reserved::row;
@@ -62,14 +61,6 @@ impl Auth {
         }
     }
 
-    /// Whether any role has a v3 grant.
-    #[must_use]
-    pub fn has_grants(&self) -> bool {
-        let names = self.v3.0.keys();
-        let mut roles = names.filter_map(|name| name.strip_prefix(GRANTS_PREFIX));
-        roles.any(|role| role != HOLDER.as_bytes())
-    }
-
     /// Whether v2 requests without credentials have the guest role.
     #[must_use]
     pub fn admits_guests(&self) -> bool {
@@ -98,6 +89,6 @@ fn target(edit: &AuthEdit) -> Option<(Value, bool)> {
     })
 }
 
-fn grants_name(role: &str) -> Value {
+pub(in crate::store) fn grants_name(role: &str) -> Value {
     [GRANTS_PREFIX, role.as_bytes()].concat().into()
 }

@@ -1,5 +1,5 @@
 //! Lists the records of a backup from a snapshot, in this order: the v3 revision, keys, v2
-//! directories, authentication state and v3 leases.
+//! directories, authentication state, v3 leases and the auth revision.
 
 use alloc::vec::Vec;
 
@@ -126,6 +126,9 @@ impl Snapshot {
                     remaining: lease.deadline.since(self.clock()),
                 }),
         );
+        if self.v3_revision() > 0 {
+            records.extend(Record::for_auth_revision(self.auth().revision()));
+        }
         records
     }
 
@@ -163,6 +166,8 @@ impl Auth {
                 records.push(Record::AuthRow(Value::new(name), content.value));
             }
         }
+        // The stored anchor refers to this cluster's log.
+        records.retain(|record| !record.is_auth_revision());
         records
     }
 }

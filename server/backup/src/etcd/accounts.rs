@@ -31,8 +31,8 @@ pub(super) struct Accounts {
 impl Accounts {
     /// The part of `auth` that etcd can represent. It allows nothing that `auth` denies.
     ///
-    /// Argon2 hashes are kept. etcd refuses every password for them, and quorate can use them again
-    /// if the data comes back.
+    /// The Argon2 hashes of earlier releases are kept. etcd refuses every password for them, and
+    /// quorate can use them again if the data comes back.
     pub(super) fn from_quorate(auth: &Auth) -> Self {
         let users = auth.users().iter().map(|(name, user)| {
             let mut roles = BTreeSet::from_iter(auth.roles_of(name).iter().cloned());
@@ -60,7 +60,7 @@ impl Accounts {
         });
         Self {
             is_enabled: auth.is_enabled(),
-            revision: 1,
+            revision: auth.revision(),
             users: users.collect(),
             roles: roles.collect(),
         }

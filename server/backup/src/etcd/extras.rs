@@ -75,7 +75,10 @@ pub(super) fn restore(store: V3Store) -> Result<Contents, String> {
     let reader = Reader::new(bytes).map_err(unusable)?;
     let (mut header, revision) = (reader.header(), store.revision);
     let mut reader = reader.peekable();
+    let mut auth_revision = None;
     if let Some(Ok(Record::Revision(saved))) = reader.peek_mut() {
+        // A change that etcd has undone since leaves the fingerprint valid, but has ended tokens.
+        auth_revision = Record::for_auth_revision(store.accounts.revision);
         // The v2 index moves as far as `--bump-revision` has moved the revision.
         let bump = revision.saturating_sub(*saved).max(0);
         header.index = header.index.saturating_add(bump.cast_unsigned());
@@ -85,7 +88,8 @@ pub(super) fn restore(store: V3Store) -> Result<Contents, String> {
         return Err(MISMATCH.to_owned());
     }
     let (mut keys, mut values) = (store.keys.into_iter(), store.values);
-    let records = reader.map(move |record| {
+    let reader = reader.filter(|record| !record.as_ref().is_ok_and(Record::is_auth_revision));
+    let records = reader.chain(auth_revision.map(Ok)).map(move |record| {
         let mut record = record.map_err(unusable)?;
         if record.value().is_some() {
             let (name, key) = keys.next().ok_or(MISMATCH)?;

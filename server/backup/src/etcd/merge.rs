@@ -206,6 +206,7 @@ fn combine(
         }
     });
     let rest = directories.into_values().chain(auth).chain(leases);
+    let rest = rest.chain(Record::for_auth_revision(v3.accounts.revision));
     let records = std::iter::once(Ok(Record::Revision(revision)));
     Ok(Contents::new(
         header,

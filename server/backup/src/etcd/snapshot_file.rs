@@ -27,6 +27,8 @@ pub struct SnapshotFile {
     pub bytes: u64,
     /// The figures that etcd's tools report.
     pub totals: Totals,
+    /// The revision of its users and roles.
+    pub auth_revision: u64,
 }
 
 /// The revision of a snapshot at which a move starts.
@@ -104,6 +106,7 @@ impl SnapshotFile {
         };
         Ok(Self {
             totals: store.totals,
+            auth_revision: store.accounts.revision,
             contents: merge(header, Vec::new(), store)?,
             checksum: hex(&computed),
             has_checksum: trailer != 0,

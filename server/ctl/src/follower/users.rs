@@ -141,7 +141,28 @@ impl<'a> Users<'a> {
         } else if !is_equal {
             self.write(&auth).await?;
         }
+        if self.is_exact && self.detects_passwords {
+            self.catch_up_revision().await?;
+        }
         (self.copied, self.auth) = (Some(version), auth);
+        Ok(())
+    }
+
+    /// Raises the target's auth revision to the source's, or a JWT that the source has ended would
+    /// work in the target. One copy stands for any number of changes, so it may raise it too
+    /// little. The restore began at the source's revision, which bounds the number of rounds.
+    async fn catch_up_revision(&self) -> Result<()> {
+        const ROLE: &str = "quorate-move-revision";
+        let revision = async |cluster: &Cluster| {
+            let status = call(cluster, pb::AuthStatusRequest {}).await;
+            status.map(|it| it.auth_revision)
+        };
+        let wanted = revision(self.source).await?;
+        while revision(self.target).await? < wanted {
+            let (name, role) = (ROLE.to_owned(), ROLE.to_owned());
+            call(self.target, pb::AuthRoleAddRequest { name }).await?;
+            call(self.target, pb::AuthRoleDeleteRequest { role }).await?;
+        }
         Ok(())
     }
 

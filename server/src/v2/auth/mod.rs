@@ -89,7 +89,8 @@ fn enabled(member: &Member) -> Reply {
     reply::json(StatusCode::OK, format!("{{\"enabled\":{enabled}}}\n"))
 }
 
-/// As in etcd, a missing guest role gets access to all keys, unless that would defeat v3 grants.
+/// A missing guest role is created empty. etcd gives it all keys, but here that would include the
+/// keys for which v3 demands a login.
 fn set_enabled(auth: &Auth, enable: bool) -> Result<Change, Failure> {
     let conflict = |text| Err(Failure::new(StatusCode::CONFLICT, text));
     match (auth.is_enabled(), enable) {
@@ -105,10 +106,9 @@ fn set_enabled(auth: &Auth, enable: bool) -> Result<Change, Failure> {
         edits.push(AuthEdit::GuestAccess(true));
     }
     if enable && !auth.roles().contains_key(Auth::GUEST) {
-        let patterns = Vec::from_iter((!auth.has_grants()).then(|| "/*".to_owned()));
         let role = Role {
-            read: Some(patterns.clone()),
-            write: Some(patterns),
+            read: Some(Vec::new()),
+            write: Some(Vec::new()),
         };
         edits.push(AuthEdit::Role(Auth::GUEST.to_owned(), Some(role)));
     }
@@ -126,7 +126,7 @@ where
         let hash = member.passwords.hash(std::mem::take(&mut request.password));
         request.password = hash.await.map_err(|error| match error {
             PasswordError::Busy => Failure::busy(error.to_string()),
-            PasswordError::Unfit => Failure::bad(error.to_string()),
+            PasswordError::Unfit | PasswordError::TooLong => Failure::bad(error.to_string()),
         })?;
     }
     serve_change(member, head, |auth| users::put(auth, &request)).await
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn enabling_needs_a_root_user_and_creates_the_guest_role() {
+    fn enabling_needs_a_root_user_and_creates_an_empty_guest_role() {
         let mut table = Table::default();
         let mut toggle = |enable| table.apply(set_enabled(table.auth(), enable));
         assert_eq!(toggle(false), (409, "auth: already disabled".into()));
@@ -305,7 +305,7 @@ mod tests {
         assert_eq!(toggle(true), (409, "auth: already enabled".into()));
         assert_eq!(toggle(false), (200, String::new()));
         let guest = &table.auth().roles()["guest"];
-        assert_eq!(guest.write.as_deref(), Some(&["/*".to_owned()][..]));
+        assert_eq!([&guest.read, &guest.write], [&Some(Vec::new()); 2]);
     }
 
     #[test]

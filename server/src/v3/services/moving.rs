@@ -9,6 +9,7 @@ use tonic::Result;
 
 use super::kv;
 use crate::auth::driver;
+use crate::auth::passwords::is_own_hash;
 use crate::v3::call::Call;
 use crate::v3::error;
 use crate::v3::execute::completion;
@@ -50,7 +51,7 @@ fn describe(call: &Call, auth: &Auth) -> pb::MoveResponse {
         Some(_) => pb::MoveRole::Primary,
     };
     let users = auth.users().iter();
-    let own_passwords = users.filter(|(_, user)| user.password.starts_with("$argon2"));
+    let own_passwords = users.filter(|(_, user)| is_own_hash(&user.password));
     pb::MoveResponse {
         header: call.local_header(),
         role: role.into(),

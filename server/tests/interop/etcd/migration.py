@@ -117,23 +117,22 @@ def snapshots_there_and_back(server, etcd, seed):
         serves(server, save(etcd, cluster, ROOT), client.dump())
 
 
-def passwords_that_etcd_cannot_verify(server, etcd, _):
+def passwords_from_quorate_work_in_etcd(server, etcd, _):
     with Cluster(server, 1) as cluster:
         client = Client(cluster)
         client.ok("auth/user/add", name=USERS[0], password="one")
+        client.ok("auth/user/add", name=USERS[1], password="one")
         client.enable_auth()
         file, converted = save(etcd, cluster, ROOT), new_directory() / "converted"
-        flags = ["--to=etcd", f"--set-password=root:{ROOT_PASSWORD}"]
-        said = ctl(server, "snapshot", "convert", file, converted, *flags).stderr
-        assert f'"{USERS[0]}"' in said and '"root"' not in said, said
+        flags = ["--to=etcd", f"--set-password={USERS[1]}:two"]
+        ctl(server, "snapshot", "convert", file, converted, *flags)
         cluster.terminate()
         restore(cluster, etcd_tool(etcd), converted)
         start(cluster, etcd)
         client = Client(cluster)
         assert not client.dump()["open"]
-        assert not client.login(USERS[0], "one") and not client.login(USERS[0], "")
-        client.ok("auth/user/changepw", name=USERS[0], password="one")
-        assert client.login(USERS[0], "one")
+        assert client.login(USERS[0], "one") and not client.login(USERS[0], "")
+        assert client.login(USERS[1], "two") and not client.login(USERS[1], "one")
 
 
 def swap_three_members(server, etcd, seed):
@@ -294,7 +293,7 @@ def main():
         return write_fixtures(arguments.etcd, arguments.fixtures)
     seeded = [killed_directories, snapshots_there_and_back, swap_three_members]
     seeded.append(follow_through_failures)
-    fixed = [passwords_that_etcd_cannot_verify]
+    fixed = [passwords_from_quorate_work_in_etcd]
     if minor_version(arguments.etcd) < 6:
         fixed.append(v2_and_v3_together)
     for seed in range(arguments.seed, arguments.seed + arguments.seeds):

@@ -219,9 +219,14 @@ def users_follow_and_must_be_equal(server, etcd):
         source.enable_auth()
         source.ok("auth/user/add", name="ann", password="one")
         move.ready()
-        source.ok("auth/user/changepw", name="ann", password="two")
+        for _ in range(50):
+            source.ok("auth/user/changepw", name="ann", password="two")
         move.switch("quorate")
         target = Client(move.quorate)
+        if minor_version(etcd) > 4:
+            # Below etcd's revision, a JWT that those changes have ended would work again.
+            old, new = (int(it.ok("auth/status")["authRevision"]) for it in (source, target))
+            assert new >= old, (old, new)
         equal(target.dump(), source.dump())
         target.ok("auth/role/add", name="new")
         move.refuses("etcd", "differ in role new")

@@ -129,7 +129,9 @@ async fn ttls_users_and_roles_survive_and_only_root_can_save() {
         "role add app",
         "role grant app --path=/app --read",
         "user grant alice --roles=app",
-        "--api v2 auth enable",
+        "--api=v2 role add guest",
+        "--api=v2 role grant guest --path=/* --read",
+        "--api=v2 auth enable",
     ] {
         ctl.run(&on(&source, line));
     }

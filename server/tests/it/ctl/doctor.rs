@@ -169,6 +169,7 @@ async fn guest_access_is_reported_to_root_only() {
         "user add root:secret",
         "user add app:secret",
         "--api v2 auth enable",
+        "--api v2 -u root:secret role grant guest --rw --path /*",
     ] {
         ctl.ok(command).await;
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate::client::GrpcClient;
+use quorate_core::store::backup::Record;
 use serde_json::json;
 use tonic::Code;
 
@@ -106,6 +107,16 @@ async fn guests_exist_only_in_v2_and_only_if_v2_enabled_authentication() {
             r#"{"user":"root","password":"secret"}"#,
         )
         .await;
+    guest.v2_ok("PUT", "auth/enable", "").await;
+    for method in ["GET", "PUT", "POST", "DELETE"] {
+        assert_eq!(guest.v2(method, "keys/a", "").await.status, 401, "{method}");
+    }
+    let grant = r#"{"role":"guest","grant":{"kv":{"read":["/*"]}}}"#;
+    let root = guest.login("root").await;
+    root.v2_ok("PUT", "auth/roles/guest", grant).await;
+    root.v2_ok("DELETE", "auth/enable", "").await;
+
+    // A stored role keeps what the operator has granted.
     for _ in 0..2 {
         guest.v2_ok("PUT", "auth/enable", "").await;
         cluster.wait_for_log(0, "v2 guests can access keys").await;
@@ -116,11 +127,40 @@ async fn guests_exist_only_in_v2_and_only_if_v2_enabled_authentication() {
         assert_eq!(guest.v2("GET", "keys/a", "").await.status, 401);
         root.ok("auth/disable", "{}").await;
     }
+}
 
-    guest.v2_ok("DELETE", "auth/roles/guest", "").await;
-    guest.add_user("user", &[["READ", "/a", ""]]).await;
-    guest.v2_ok("PUT", "auth/enable", "").await;
-    assert_eq!(guest.v2("GET", "keys/a", "").await.status, 401);
+#[tokio::test]
+async fn a_password_is_stored_as_bcrypt_and_so_has_at_most_72_bytes() {
+    let (server, ctl) = crate::support::ctl::with_server(&["--bcrypt-cost=5"]).await;
+    let guest = Session::anonymous(server.address);
+    let (longest, too_long) = ("x".repeat(72), "x".repeat(73));
+    for (name, password) in [("longest", &longest), ("too-long", &too_long)] {
+        let v3 = json!({"name": format!("v3-{name}"), "password": password});
+        let v2 = json!({"user": name, "password": password}).to_string();
+        let responses = [
+            guest.call("auth/user/add", v3).await.to_string(),
+            guest
+                .v2("PUT", &format!("auth/users/{name}"), &v2)
+                .await
+                .body,
+        ];
+        for response in responses {
+            let is_refused = response.contains("bcrypt: password length exceeds 72 bytes");
+            assert_eq!(is_refused, *password == too_long, "{response}");
+        }
+    }
+    let saved = ctl.command("--api=v2 snapshot save -").output().await;
+    let saved = saved.expect("quoratectl runs").stdout;
+    let records = quorate::backup::format::Reader::new(&*saved).expect("a backup");
+    let hashes = records.filter_map(|record| {
+        let Record::User(_, user) = record.expect("a record") else {
+            return None;
+        };
+        Some(user.password)
+    });
+    let is_valid =
+        |hash: String| hash.starts_with("$2b$05$") && bcrypt::verify(&longest, &hash).unwrap();
+    assert_eq!(Vec::from_iter(hashes.map(is_valid)), [true; 2]);
 }
 
 #[tokio::test]

@@ -167,6 +167,9 @@ async fn a_watch_ends_before_the_first_event_that_it_may_not_see() {
     );
     let mut v2 = server.client().await;
     v2.ask_with("PUT", "/v2/auth/users/root", &json, root).await;
+    let guest = r#"{"role":"guest","permissions":{"kv":{"write":["/a"]}}}"#;
+    v2.ask_with("PUT", "/v2/auth/roles/guest", &json, guest)
+        .await;
     assert_eq!(v2.put("/v2/auth/enable", "").await.status, 200);
     assert_eq!(v2.put("/v2/keys/a", "value=1").await.status, 201);
     let response = watches.next().await.unwrap();

@@ -37,7 +37,7 @@ pub(crate) async fn enable(call: &Call, _: pb::AuthEnableRequest) -> Ack {
         }
         let mut edits = vec![AuthEdit::Enabled(true), AuthEdit::GuestAccess(false)];
         if auth.token_secret().is_none() {
-            edits.push(token::new_secret(auth.revision()));
+            edits.push(token::new_secret(auth.log_revision()));
         }
         Ok(edits)
     })
@@ -105,7 +105,7 @@ pub(crate) async fn authenticate(
         // The cluster has no secret to sign tokens with, as after a restore or if authentication
         // was enabled through v2. Commit one, and start over.
         call.node.v3_ready().await.map_err(from_v3)?;
-        let secret = token::new_secret(auth.revision());
+        let secret = token::new_secret(auth.log_revision());
         let permit = Permit::new(auth, Identity::User(&request.name), Need::User);
         let command = permit.map_err(AuthError::from)?.edit(vec![secret]);
         match call.node.propose(command).await {
@@ -237,5 +237,6 @@ fn from_password(error: PasswordError) -> Status {
     match error {
         PasswordError::Busy => etcd(Code::ResourceExhausted, "too many requests"),
         PasswordError::Unfit => Status::invalid_argument(error.to_string()),
+        PasswordError::TooLong => Status::unknown(error.to_string()),
     }
 }

@@ -223,6 +223,7 @@ async fn a_denied_application_is_a_note_and_an_error_in_top() {
 async fn guests_who_can_read_the_keys_of_v3_are_a_warning() {
     let site = Site::start().await;
     site.ok("--api=v2 auth enable").await;
+    site.ok("--api=v2 role grant guest --read --path /*").await;
     site.await_line("WARN  access: guests without credentials may read /*")
         .await;
     site.ok("--api=v3 auth enable").await;

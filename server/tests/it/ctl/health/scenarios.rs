@@ -686,6 +686,7 @@ async fn clients_get_passwords() {
         "role grant app --rw --path /*",
         "user grant app --roles app",
         "--api v2 auth enable",
+        "--api v2 -u root:secret role grant guest --rw --path /*",
     ] {
         lab.ok(line).await;
     }
