@@ -36,7 +36,7 @@ pub fn etcd(data: &[u8]) {
     let mut log = Log::default();
     // The entries before an error are still worth replaying.
     let _ = log.read_segment(data);
-    if let Ok(import) = etcd::replay(Snapshot::decode(data).unwrap_or_default(), log, false, NOW) {
+    if let Ok(import) = etcd::replay(Snapshot::decode(data).unwrap_or_default(), log, NOW) {
         check_backup_round_trip(import.header, &import.records);
     }
 }

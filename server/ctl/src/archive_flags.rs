@@ -22,6 +22,10 @@ pub(crate) struct S3Options {
 }
 
 impl S3Options {
+    pub(crate) const fn is_given(&self) -> bool {
+        self.s3_endpoint.is_some() || self.s3_ca_file.is_some()
+    }
+
     pub(crate) fn location(&self, url: &str) -> Location {
         let mut location = Location::new(url);
         location.s3_endpoint.clone_from(&self.s3_endpoint);

@@ -6,11 +6,16 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
-use crate::doubts;
 use crate::error::{Error, Result};
 
 pub(crate) fn in_file<E: std::fmt::Display>(path: &Path) -> impl Fn(E) -> Error {
     move |error| Error::new(format!("{}: {error}", path.display()))
+}
+
+/// Refuses a path to write to that was meant as something else, such as `user@nas:/path`.
+pub(crate) fn check_local(setting: &str, path: &Path) -> Result<()> {
+    let problem = quorate_config::doubts::path(setting, path);
+    problem.map_or(Ok(()), |problem| Err(Error::new(problem)))
 }
 
 /// Dropping it without [`commit`](Self::commit) leaves the destination as it was.
@@ -25,7 +30,7 @@ impl AtomicFile {
         if destination.exists() && !destination.is_file() {
             return Err(in_file(destination)("not a regular file"));
         }
-        doubts::warn(quorate_config::doubts::path("the file", destination));
+        check_local("the file", destination)?;
         // Replace the target of a symbolic link, not the link.
         let destination = destination
             .canonicalize()

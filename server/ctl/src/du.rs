@@ -16,7 +16,6 @@ use tokio::time::timeout;
 
 use crate::atomic_file::in_file;
 use crate::client::{Client, Request};
-use crate::doubts;
 use crate::error::{Error, Result};
 use crate::limit;
 use crate::options::Options;
@@ -55,7 +54,6 @@ impl Du {
             depth: self.depth.into(),
             limit: self.limit.into(),
         };
-        doubts::warn_of_pattern(&query.prefix);
         let space = match &self.file {
             Some(path) => of_file(path, query)?,
             None => of_cluster(options, &query).await?,

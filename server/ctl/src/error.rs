@@ -35,6 +35,7 @@ pub(crate) mod exit {
 }
 
 pub(crate) const KEY_NOT_FOUND: u64 = 100;
+pub(crate) const UNAUTHORIZED: u64 = 110;
 
 #[derive(Debug)]
 pub(crate) struct Error {

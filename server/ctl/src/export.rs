@@ -1,6 +1,6 @@
 //! `export`: writes a subtree as JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
@@ -13,8 +13,7 @@ use quorate_proto as pb;
 
 use crate::atomic_file::{AtomicFile, in_file};
 use crate::client::Client;
-use crate::doubts;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, UNAUTHORIZED};
 use crate::options::{Api, Options};
 use crate::output::{self, errln, printable_bytes};
 use crate::policy::Policy;
@@ -28,7 +27,7 @@ pub(crate) struct Export {
     /// Write to this file instead of standard output
     #[arg(long, value_name = "FILE")]
     to_file: Option<PathBuf>,
-    /// A hidden path to include; needed only with etcd or without the root role (repeatable)
+    /// A hidden path to include in the listing of --api v2 without the root role (repeatable)
     #[arg(long, value_name = "PATH", value_parser = parse_key)]
     hidden: Vec<Path>,
 }
@@ -41,7 +40,6 @@ struct Contents {
 
 impl Export {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
-        doubts::warn_of_pattern(self.key.as_encoded_bytes());
         let contents = match options.api_flag {
             Some(Api::V3) => None,
             Some(Api::V2) | None => self.read(options).await?,
@@ -84,6 +82,10 @@ impl Export {
                 (backup.nodes, backup.v3_only, policy)
             }
             None if allows_v3 && client.is_v2_disabled() => return Ok(None),
+            None if allows_v3 => {
+                self.check_v3_has_all(&client, &key).await?;
+                return Ok(None);
+            }
             None => {
                 errln!(
                     "Warning: the server allows only a listing, which omits hidden keys (name \
@@ -107,6 +109,49 @@ impl Export {
             v3_only,
             protection: policy.to_protection(client.cluster_id().await?),
         }))
+    }
+
+    /// Fails if v2 shows anything at `key` that an export through v3 would lack.
+    async fn check_v3_has_all(&self, client: &Client, key: &Path) -> Result<()> {
+        // To v3, `app` is another key than `/app`.
+        if !self.key.as_encoded_bytes().starts_with(b"/") {
+            return Ok(());
+        }
+        let (mut unleased, mut roots) = (BTreeSet::new(), vec![key.clone()]);
+        if client.is_quorate() {
+            let v3 = client.options().v3_client().await?;
+            let mut scan = Scan::new(&v3, Subtree::new(key).ranges());
+            while let Some(kv) = scan.next().await? {
+                unleased.extend(Path::new(&kv.key).filter(|_| kv.lease == 0));
+            }
+            let is_hidden = |path: &&Path| path.windows(2).any(|it| it == b"/_");
+            roots.extend(unleased.iter().filter(is_hidden).cloned());
+        }
+        let nodes = match subtree::list(client, &roots).await {
+            Ok((nodes, _)) => nodes,
+            // v2 refuses this user, so it shows nothing more.
+            Err(error) if error.code() == Some(UNAUTHORIZED) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        let parents = BTreeSet::from_iter(nodes.keys().chain(&unleased).flat_map(Path::ancestors));
+        let lacking = nodes.iter().find_map(|(path, entry)| {
+            let is_directory = entry.value.is_none();
+            if !client.is_quorate() {
+                Some(format!("{path}, which is in etcd's v2 store"))
+            } else if entry.ttl.is_some() && (is_directory || unleased.contains(path)) {
+                Some(format!("the v2 TTL of {path}"))
+            } else {
+                let is_empty = is_directory && !parents.contains(path);
+                is_empty.then(|| format!("the empty directory {path}"))
+            }
+        });
+        lacking.map_or(Ok(()), |lacking| {
+            Err(Error::new(format!(
+                "a complete export needs quorate and the root role, and one through v3 would lack \
+                 {}; pass --api v3 for only what v3 sees, or --api v2 for a v2 listing",
+                output::printable(&lacking)
+            )))
+        })
     }
 
     /// Writes the keys as they arrive, so that their number does not matter.

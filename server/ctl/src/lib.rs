@@ -38,7 +38,6 @@ mod client;
 mod completion;
 mod dev;
 mod doctor;
-mod doubts;
 mod du;
 mod error;
 mod event;
@@ -52,6 +51,7 @@ mod import;
 mod input;
 mod job;
 mod limit;
+mod local_input;
 mod lock;
 mod member;
 mod member_events;
@@ -78,6 +78,7 @@ mod undo;
 mod v2;
 mod v3;
 mod v3_flags;
+mod variables;
 
 use std::env;
 use std::process::ExitCode;
@@ -148,7 +149,7 @@ fn start() -> Result<()> {
         match select::parse(&Vec::from_iter(env::args_os()))? {
             Invocation::Own(cli) => run(*cli).await,
             Invocation::V3(cli) => {
-                doubts::warn(doubts::variables().warnings);
+                variables::check()?;
                 cli.run().await
             }
             Invocation::Done => Ok(()),
@@ -160,9 +161,9 @@ fn start() -> Result<()> {
 }
 
 async fn run(cli: Cli) -> Result<()> {
-    // The continuous backup logs and reports these itself.
+    // The continuous backup reports these together with its other settings.
     if !matches!(cli.command, Some(Command::Backup(_))) {
-        doubts::warn(doubts::variables().warnings);
+        variables::check()?;
     }
     let is_v2 = cli.options.api == Api::V2;
     if cli.version {

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, json};
 
 use crate::client::{Client, Request, Response};
-use crate::doubts;
 use crate::error::Result;
 use crate::options::Options;
 use crate::output::{self, errln, outln, printable};
@@ -70,9 +69,6 @@ struct Rules {
 
 impl Command {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
-        if let Self::Set(set) = &self {
-            doubts::warn_of_pattern(set.subject.prefix.as_deref().unwrap_or_default().as_bytes());
-        }
         let client = Client::connect(options).await?;
         let rules = match &self {
             Self::Set(set) => parse(&client.send(set.request()).await?)?,

@@ -61,6 +61,11 @@ pub(crate) fn warn_all(warnings: impl IntoIterator<Item = impl fmt::Display>) {
     }
 }
 
+/// Like [`warn_all`], for texts that quote names or paths, which may have control characters.
+pub(crate) fn warn_escaped(warnings: impl IntoIterator<Item = String>) {
+    warn_all(warnings.into_iter().map(|warning| printable(&warning)));
+}
+
 pub(crate) fn json(value: &impl Serialize) {
     raw((to_json(value) + "\n").as_bytes());
 }

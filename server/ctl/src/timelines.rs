@@ -47,21 +47,11 @@ pub(crate) fn describe(
     Ok(timelines)
 }
 
-/// Runs beside `backup run`, and reports to the members its `doubts`, its alerts, and any setback:
-/// they have lost the data that would show one. The returned function takes each status of the
-/// writer.
-pub(crate) fn spawn_reporter(
-    archive: &Archive,
-    client: &Client,
-    doubts: &[String],
-) -> impl Fn(&Status) + use<> {
+/// Runs beside `backup run`, and reports to the members its alerts and any setback: they have lost
+/// the data that would show one. The returned function takes each status of the writer.
+pub(crate) fn spawn_reporter(archive: &Archive, client: &Client) -> impl Fn(&Status) + use<> {
     let (sender, current) = watch::channel(Status::default());
-    tokio::spawn(report(
-        archive.clone(),
-        client.clone(),
-        doubts.join("\n"),
-        current,
-    ));
+    tokio::spawn(report(archive.clone(), client.clone(), current));
     move |status: &Status| {
         sender.send_if_modified(|known| {
             comparable(&std::mem::replace(known, *status)) != comparable(status)
@@ -100,12 +90,7 @@ impl Alerts {
     }
 }
 
-async fn report(
-    archive: Archive,
-    client: Client,
-    doubts: String,
-    mut current: watch::Receiver<Status>,
-) {
+async fn report(archive: Archive, client: Client, mut current: watch::Receiver<Status>) {
     let (mut comparison, mut alerts) = (Comparison::default(), Alerts::default());
     loop {
         let status = *current.borrow_and_update();
@@ -113,7 +98,7 @@ async fn report(
             match comparison.update(&archive, timeline).await {
                 Ok(()) => {
                     let (lost, alerts) = (comparison.lost.as_deref(), alerts.update(status));
-                    notify_members(&client, timeline, lost, &doubts, &alerts).await;
+                    notify_members(&client, timeline, lost, &alerts).await;
                 }
                 Err(error) => debug!(%error, "cannot compare the timelines"),
             }
@@ -157,7 +142,6 @@ async fn notify_members(
     client: &Client,
     current: archive::Timeline,
     lost: Option<&str>,
-    doubts: &str,
     alerts: &str,
 ) {
     let cluster_id = format!("{:x}", current.cluster_id);
@@ -166,7 +150,6 @@ async fn notify_members(
             let known: Value = (client.send_to(url, Request::get("/admin/log")).await?).json()?;
             for (field, parameter, value) in [
                 ("lostTimeline", "lost-timeline", lost),
-                ("doubts", "doubts", Some(doubts)),
                 ("alerts", "alerts", Some(alerts)),
             ] {
                 // An older member lacks the field. Each `PUT` is audited, so only changes are sent.

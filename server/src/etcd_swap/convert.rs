@@ -316,7 +316,6 @@ pub(super) fn read(
 ) -> Result<DataDir, String> {
     let mut read_options = ReadOptions::default();
     read_options.wal_dir = settings.etcd_data.wal_dir.clone();
-    read_options.include_uncommitted = true;
     read_options.pauses_ttls = true;
     read_options.clock = clock;
     etcd::read_data_dir(etcd_dir, &read_options, |_| {})

@@ -19,7 +19,7 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 /// The receipt's name in the directory that holds etcd's `member`, once the cluster has formed.
-pub(super) const RECEIPT: &str = "quorate.etcd-source";
+pub(super) const RECEIPT: &str = etcd::RECEIPT;
 /// Its name in the converted directory until then.
 pub(super) const PROVISIONAL_RECEIPT: &str = "etcd-source";
 

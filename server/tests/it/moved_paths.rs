@@ -23,8 +23,8 @@ mod released {
     use quorate::backup::etcd::{
         CONVERTED as _, DataDir as _, Import as _, Log as _, ReadOptions as _, Snapshot as _,
         SnapshotFile as _, Storage as _, Stores as _, Totals as _, V3Summary as _,
-        bcrypt_hash as _, encode as _, limitations as _, permission as _, read as _,
-        read_data_dir as _, replay as _, replay_v3 as _,
+        bcrypt_hash as _, encode as _, limitations as _, permission as _, read_data_dir as _,
+        replay as _, replay_v3 as _,
     };
     use quorate::backup::format::{
         Contents as _, Error as _, Header as _, Reader as _, VERSION as _, encode as _, hex as _,

@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
+use std::fs::File;
+use std::io::Read as _;
 use std::path::Path;
 
 use age_core::format::{FileKey, Stanza};
@@ -14,6 +16,8 @@ use crate::format::hex;
 
 /// The type of our stanza in the age header. Decryption ignores stanzas of unknown types.
 const STANZA: &str = "quorate-recipients";
+
+const IDENTITY_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) type Recipient = Box<dyn age::Recipient + Send + Sync>;
 pub(super) type Identity = Box<dyn age::Identity + Send + Sync>;
@@ -86,7 +90,15 @@ fn parse_recipient(text: &str) -> Result<Recipient, Error> {
 
 pub(super) fn read_identities(path: &Path) -> Result<Vec<Identity>, Error> {
     let failed = |error: &dyn fmt::Display| other(format!("{}: {error}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| failed(&error))?;
+    let mut text = String::new();
+    let mut file = File::open(path)
+        .map_err(|error| failed(&error))?
+        .take(IDENTITY_BYTES_MAX + 1);
+    let read = file.read_to_string(&mut text);
+    if file.limit() == 0 {
+        return Err(failed(&"it exceeds 1 MiB; name a file of age private keys"));
+    }
+    read.map_err(|error| failed(&error))?;
     // A pasted key may have an indent or a trailing space, and an editor may add a byte order mark.
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
     let text = Vec::from_iter(lines).join("\n");

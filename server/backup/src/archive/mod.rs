@@ -71,6 +71,17 @@ impl Location {
             ..Self::default()
         }
     }
+
+    /// What [`Archive::open`] would refuse in the recipients and the URL. It creates nothing.
+    #[must_use]
+    pub fn check(&self) -> Vec<Error> {
+        let store = match self.url.strip_prefix("s3://") {
+            Some(rest) => s3::open(rest, self).err(),
+            None => directory(&self.url).err(),
+        };
+        let recipients = keys::Recipients::parse(&self.recipients).err();
+        recipients.into_iter().chain(store).collect()
+    }
 }
 
 /// Why an operation on an archive failed.

@@ -19,7 +19,7 @@ use super::replay::{self, Replayed};
 use super::schema;
 use super::snapshot::Snapshot;
 use super::store::Store;
-use super::v2_records::{self, Import};
+use super::v2_records;
 use super::v3_store::{LoadError, V3Store};
 use super::wal::Log;
 use crate::bolt::read::Database;
@@ -27,6 +27,9 @@ use crate::format::Contents;
 
 /// The subdirectory of etcd's data directory that `--import-etcd-data` creates.
 pub const CONVERTED: &str = "quorate";
+
+/// The file beside etcd's `member` that records that a quorate cluster has formed from that data.
+pub const RECEIPT: &str = "quorate.etcd-source";
 
 /// The file that our `etcdctl backup` writes below `--backup-dir`. It is in `member`, as etcd's
 /// files would be, so that no release takes that directory for an empty data directory.
@@ -55,8 +58,6 @@ pub enum Stores {
 pub struct ReadOptions {
     /// etcd's `--wal-dir`.
     pub wal_dir: Option<PathBuf>,
-    /// Whether to apply the entries that the member had not recorded as committed.
-    pub include_uncommitted: bool,
     /// The stores to read.
     pub stores: Stores,
     /// Counts v2 TTLs from the minute in which etcd stopped, instead of from now, so that members
@@ -145,32 +146,6 @@ pub fn read_data_dir(
     })
 }
 
-/// Reads only the v2 store. This is the released predecessor of [`read_data_dir`].
-#[doc(hidden)]
-pub fn read(
-    data_dir: &Path,
-    wal_dir: Option<&Path>,
-    include_uncommitted: bool,
-    progress: impl Fn(u64),
-) -> Result<Import, String> {
-    let options = ReadOptions {
-        wal_dir: wal_dir.map(Path::to_owned),
-        include_uncommitted,
-        stores: Stores::V2,
-        ..ReadOptions::default()
-    };
-    let (replayed, v3, mut warnings) = replay_files(data_dir, &options, progress)?;
-    if let keys @ 1.. = v3.keys.len() {
-        warnings.push(format!(
-            "the directory also holds v3 keys ({keys}), which are left out"
-        ));
-    }
-    let import = v2_records::convert(replayed.store, replayed.metadata.cluster_id, unix_nanos());
-    let mut import = import.map_err(|error| with_path(data_dir, error))?;
-    import.warnings = [replayed.warnings, import.warnings, warnings].concat();
-    Ok(import)
-}
-
 fn replay_files(
     data_dir: &Path,
     options: &ReadOptions,
@@ -230,13 +205,7 @@ fn replay_files(
         );
         return Err(with_path(&member.join("snap/db"), problem));
     }
-    let include_uncommitted = options.include_uncommitted;
-    let replayed = replay::run(
-        snapshot,
-        log,
-        include_uncommitted,
-        reads_v3.then_some(&mut v3),
-    );
+    let replayed = replay::run(snapshot, log, reads_v3.then_some(&mut v3));
     let replayed = replayed.map_err(|error| {
         warnings.insert(0, with_path(data_dir, error));
         warnings.join("; ")

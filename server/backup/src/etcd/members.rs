@@ -92,13 +92,6 @@ pub(super) fn is_from_removed(store: &Store, request: &Request) -> bool {
     id.is_some_and(|id| store.get(tombstone(id).as_bytes()).is_some())
 }
 
-/// Whether no member but `id` votes, so that every entry in its log is committed.
-pub(super) fn is_only_voter(store: &Store, id: u64) -> bool {
-    members(store)
-        .iter()
-        .all(|(&other, member)| other == id || member.is_learner)
-}
-
 pub(super) fn name_in(change: &MemberChange) -> Option<String> {
     let member: Member = serde_json::from_slice(&change.member).ok()?;
     Some(member.name).filter(|name| !name.is_empty())

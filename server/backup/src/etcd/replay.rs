@@ -33,13 +33,8 @@ pub(super) struct Replayed {
 
 /// Computes the v2 store that the member would serve at `now`, in nanoseconds since the Unix epoch.
 /// Fails if committed entries are missing or malformed, or a key exceeds quorate's limits.
-pub fn replay(
-    snapshot: Snapshot,
-    log: Log,
-    include_uncommitted: bool,
-    now: i64,
-) -> Result<Import, String> {
-    let replayed = run(snapshot, log, include_uncommitted, None)?;
+pub fn replay(snapshot: Snapshot, log: Log, now: i64) -> Result<Import, String> {
+    let replayed = run(snapshot, log, None)?;
     let mut import = v2_records::convert(replayed.store, replayed.metadata.cluster_id, now)?;
     import.warnings.splice(..0, replayed.warnings);
     Ok(import)
@@ -48,7 +43,7 @@ pub fn replay(
 /// Like [`replay`], for both stores of a member that has only a log. For the fuzz target.
 pub fn replay_v3(log: Log, now: i64) -> Result<Contents, String> {
     let mut v3 = V3Store::default();
-    let replayed = run(Snapshot::default(), log, true, Some(&mut v3))?;
+    let replayed = run(Snapshot::default(), log, Some(&mut v3))?;
     let v2 = v2_records::convert(replayed.store, replayed.metadata.cluster_id, now)?;
     merge(v2.header, v2.records, v3)
 }
@@ -56,7 +51,6 @@ pub fn replay_v3(log: Log, now: i64) -> Result<Contents, String> {
 pub(super) fn run(
     snapshot: Snapshot,
     log: Log,
-    include_uncommitted: bool,
     mut v3: Option<&mut V3Store>,
 ) -> Result<Replayed, String> {
     let Snapshot {
@@ -69,7 +63,7 @@ pub(super) fn run(
     let (applied, is_versioned) = v3
         .as_ref()
         .map_or((0, false), |it| (it.applied, it.minor_version.is_some()));
-    let (mut names, mut clock, mut uncommitted) = (BTreeMap::new(), None, 0);
+    let (mut names, mut clock) = (BTreeMap::new(), None);
     let (start, start_term) = (last.index, last.term);
     let mut started = BTreeSet::new();
     for entry in log.entries {
@@ -91,36 +85,24 @@ pub(super) fn run(
         (last.index, last.term) = (entry.index, entry.term);
         let malformed = |error| format!("cannot replay log entry {}: {error}", entry.index);
         // etcd responds to a client before it syncs the commit index, so after a crash the stored
-        // index lags. An entry is therefore also taken as committed if the v3 database has applied
-        // it, or if this member is the only voter and needs no other for a quorum.
-        let is_committed = entry.index <= log.commit.max(applied)
-            || include_uncommitted
-            || members::is_only_voter(&store, metadata.member_id);
-        match (command.map_err(malformed)?, is_committed) {
-            (Command::V2(request), _) if members::is_from_removed(&store, &request) => {}
-            (Command::V2(request), true) => {
+        // index lags. Any entry may therefore have been acknowledged, and all are applied.
+        match command.map_err(malformed)? {
+            Command::V2(request) if members::is_from_removed(&store, &request) => {}
+            Command::V2(request) => {
                 store.apply(&request);
                 // `SYNC` is the leader's request to expire keys, and carries its time.
                 let synced = (request.method == "SYNC").then_some(request.time);
                 clock = synced.or(clock).filter(|_| store.has_deadlines());
             }
-            (Command::V2(request), false) => {
-                // Count only clients' writes for the warning. `/0` holds etcd's member list.
-                let is_write = matches!(&*request.method, "PUT" | "POST" | "DELETE");
-                uncommitted += u64::from(is_write && !request.path.starts_with(b"/0/"));
-            }
-            (Command::Members(change), true) => {
+            Command::Members(change) => {
                 members::apply(&mut store, &change, is_versioned).map_err(malformed)?;
             }
-            (Command::V3, true) => {
+            Command::V3 => {
                 if let Some(v3) = v3.as_mut().filter(|_| entry.index > applied) {
                     v3_apply::apply(v3, &entry.data).map_err(malformed)?;
                 }
             }
-            (Command::V3, false) => {
-                uncommitted += u64::from(v3.is_some() && v3_apply::is_write(&entry.data));
-            }
-            (Command::Members(_) | Command::Publish(_), _) => {}
+            Command::Publish(_) => {}
         }
     }
     if last.index < log.commit {
@@ -130,13 +112,6 @@ pub(super) fn run(
     let mut warnings = Vec::new();
     if log.torn {
         warnings.push("ignored an incomplete write at the end of the WAL".to_owned());
-    }
-    if uncommitted > 0 {
-        warnings.push(format!(
-            "left out {uncommitted} write(s) that this member had not recorded as committed. If \
-             etcd was killed, they may have been acknowledged: start the cluster and stop it \
-             cleanly, or pass --include-uncommitted"
-        ));
     }
     Ok(Replayed {
         members: members::list(&store, &names, &started),

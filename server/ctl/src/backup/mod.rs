@@ -20,6 +20,7 @@ use crate::options::Options;
 use crate::output::errln;
 use crate::snapshot::save::DirectoryBackup;
 use crate::snapshot::summary::Summary;
+use crate::variables;
 
 #[derive(Args)]
 pub(crate) struct Backup {
@@ -65,6 +66,9 @@ struct Source {
 
 impl Backup {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        if !matches!(self.command, Some(Command::Run(_) | Command::Full(_))) {
+            variables::check()?;
+        }
         match self.command {
             Some(Command::Run(run)) => run.run(options).await,
             Some(Command::Full(destination)) => destination.take_full(options).await,

@@ -1,31 +1,32 @@
 //! `backup run` and `backup full`: their flags, signals and output. [`writer`] does the work.
 
+use std::env;
+use std::ffi::OsString;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use quorate_backup::archive::writer::{self, Clock, Settings, Status};
-use quorate_backup::archive::{Archive, time_text};
+use quorate_backup::archive::{Archive, Location, time_text};
 use quorate_client::parse_duration;
 use quorate_config::logging;
 use quorate_config::{LogFormat, doubts};
 use rustix::fs::Mode;
 use serde_json::json;
 use tokio::sync::Notify;
-use tracing::warn;
 
 use super::members::Members;
 use super::metrics::Metrics;
 use crate::archive_flags::S3Options;
 use crate::client::Client;
-use crate::doubts::Doubts;
 use crate::error::{Error, Result};
 use crate::metrics_listener;
 use crate::options::Options;
 use crate::signals::Signals;
 use crate::timelines;
+use crate::variables::{self, Purpose, refuse_all};
 
 /// `backup full` exits once a check has found its backup restorable.
 const FULL_INTERVAL: Duration = Duration::from_millis(500);
@@ -66,6 +67,9 @@ pub(super) struct Run {
     /// Serve /metrics on this address, such as 127.0.0.1:2382
     #[arg(long, value_name = "IP:PORT", env = "QUORATECTL_BACKUP_LISTEN_METRICS")]
     listen_metrics: Option<SocketAddr>,
+    /// Check the flags and variables, and exit without contacting or writing anything
+    #[arg(long)]
+    dry_run: bool,
 }
 
 #[derive(Clone)]
@@ -93,22 +97,26 @@ fn period(text: &str) -> Parsed<Duration> {
 
 impl Run {
     pub(super) async fn run(self, options: &Options) -> Result<()> {
+        let mut problems = self.destination.problems(options).await;
+        problems.extend(self.ambiguous_times());
+        refuse_all(&problems)?;
+        if self.dry_run {
+            options.print("The backup's settings are valid", &json!({ "valid": true }));
+            return Ok(());
+        }
         let level = if options.debug { "debug" } else { "info" };
         let _log = logging::start(level, LogFormat::Auto);
-        let mut doubts = self.destination.doubts();
-        let retention = self.check_times(&mut doubts);
-        let mut job = Job::new(&self.destination, &doubts, options).await?;
+        let mut job = Job::new(&self.destination, options).await?;
         let settings = &mut job.settings;
         (settings.interval, settings.full_interval) = (self.interval, self.full_interval.duration);
-        settings.retention = retention;
+        settings.retention = self.retention.duration;
         tokio::spawn(job.members.0.clone().reload_tls());
         let metrics = Arc::new(Metrics::new(job.clock));
         if let Some(address) = self.listen_metrics {
             let metrics = Arc::clone(&metrics);
             metrics_listener::start(address, Arc::new(move || metrics.registry()))?;
         }
-        let publish_timeline =
-            timelines::spawn_reporter(&job.archive, &job.members.0, &doubts.warnings);
+        let publish_timeline = timelines::spawn_reporter(&job.archive, &job.members.0);
         let publish = |status| {
             publish_timeline(&status);
             metrics.update(status);
@@ -116,63 +124,78 @@ impl Run {
         job.run(publish).await.map(drop)
     }
 
-    /// Returns the retention, or zero if it is doubtful.
-    fn check_times(&self, doubts: &mut Doubts) -> Duration {
+    fn ambiguous_times(&self) -> Vec<String> {
         let (retention, full_interval) = (&self.retention, &self.full_interval);
+        let mut problems = Vec::from_iter(doubts::bare_retention("--retention", &retention.text));
         if let Ok(seconds @ ..BARE_INTERVAL_MIN) = full_interval.text.parse::<u64>() {
-            doubts.warnings.push(format!(
-                "--full-interval={seconds} has no unit, and means {seconds} seconds; write \
-                 {seconds}h for hours or {seconds}s for seconds"
+            problems.push(format!(
+                "--full-interval={seconds} has no unit; write {seconds}h for hours or {seconds}s \
+                 for seconds"
             ));
         }
         let months = retention.text.strip_suffix('m').map(str::parse::<u8>);
-        let doubt = if let Some(Ok(months @ 1..=24)) = months
+        if let Some(Ok(months @ 1..=24)) = months
             && retention.duration < full_interval.duration
         {
-            format!(
-                "--retention={months}m would mean minutes, so nothing is deleted; write {}d for \
-                 months or {months}min for minutes",
+            problems.push(format!(
+                "--retention={months}m is ambiguous; write {}d for months or {months}min for \
+                 minutes",
                 u32::from(months) * 31
-            )
-        } else if let Some(doubt) = doubts::bare_retention("--retention", &retention.text) {
-            doubt
-        } else if doubts.misspells_retention {
-            "the retention may not be the intended one, so nothing is deleted".to_owned()
-        } else {
-            return retention.duration;
-        };
-        doubts.warnings.push(doubt);
-        Duration::ZERO
+            ));
+        }
+        problems
     }
 }
 
 impl Destination {
-    fn doubts(&self) -> Doubts {
-        let mut doubts = crate::doubts::variables();
-        if self.recipient.is_empty() && doubts.misspells_recipient {
-            doubts
-                .warnings
-                .push("no --recipient is set, so the backups are not encrypted".to_owned());
+    fn location(&self) -> Location {
+        let mut location = self.s3.location(&self.to);
+        (location.recipients, location.creates) = (self.recipient.clone(), true);
+        location
+    }
+
+    /// All reasons to refuse these settings that can be found without the network or a write.
+    async fn problems(&self, options: &Options) -> Vec<String> {
+        let mut problems = variables::problems(Purpose::WriteArchive);
+        let path = self.to.strip_prefix("file://").unwrap_or(&self.to);
+        if !path.contains("://") {
+            problems.extend(self.directory_problem(Path::new(path)));
         }
-        if !self.to.starts_with("s3://") {
-            let directory = Path::new(self.to.trim_start_matches("file://"));
-            doubts.warnings.extend(doubts::path("--to", directory));
-            doubts.warnings.extend(doubts::purged_with_etcd(directory));
-            let has_store = std::env::var_os("AWS_ENDPOINT_URL").is_some();
-            if self.s3.s3_endpoint.is_some() || has_store && directory.is_relative() {
-                doubts.warnings.push(format!(
-                    "--to {directory:?} is a local directory, although an S3 endpoint is set; for \
-                     a bucket, write s3://BUCKET/PREFIX"
-                ));
-            }
+        problems.extend(self.location().check().iter().map(ToString::to_string));
+        problems.extend(options.failover().err().map(|it| it.to_string()));
+        if options.discovery_srv.is_none() {
+            problems.extend(options.endpoint_urls().await.err().map(|it| it.to_string()));
         }
-        doubts
+        problems
+    }
+
+    fn directory_problem(&self, directory: &Path) -> Option<String> {
+        let is_aws = |name: OsString| name.as_encoded_bytes().starts_with(b"AWS_");
+        let has_aws = env::vars_os().any(|(name, value)| !value.is_empty() && is_aws(name));
+        let may_be_bucket = matches!(directory.components().next(), Some(Component::Normal(_)));
+        let to = &self.to;
+        if let Some(problem) = doubts::path("--to", directory) {
+            Some(problem)
+        } else if self.s3.is_given() {
+            Some(format!(
+                "--to {to:?} is a local directory, although S3 flags are given; write \
+                 s3://BUCKET/PREFIX for a bucket, or remove --s3-endpoint and --s3-ca-file"
+            ))
+        } else if has_aws && may_be_bucket {
+            Some(format!(
+                "--to {to:?} is a local directory, although AWS_* variables are set; write \
+                 s3://{to} for a bucket, or ./{to} for the directory"
+            ))
+        } else {
+            doubts::purged_with_etcd(directory)
+        }
     }
 
     pub(super) async fn take_full(self, options: &Options) -> Result<()> {
+        refuse_all(&self.problems(options).await)?;
         let level = if options.debug { "debug" } else { "warn" };
         let _log = logging::start(level, LogFormat::Auto);
-        let mut job = Job::new(&self, &self.doubts(), options).await?;
+        let mut job = Job::new(&self, options).await?;
         (job.settings.interval, job.settings.is_once) = (FULL_INTERVAL, true);
         let status = job.run(drop).await?;
         let stored = status.timeline.zip(status.last_full);
@@ -198,14 +221,10 @@ struct Job {
 }
 
 impl Job {
-    async fn new(destination: &Destination, doubts: &Doubts, options: &Options) -> Result<Self> {
-        for doubt in &doubts.warnings {
-            warn!("{doubt}");
-        }
+    async fn new(destination: &Destination, options: &Options) -> Result<Self> {
         // The objects hold all data and the password hashes.
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
-        let mut location = destination.s3.location(&destination.to);
-        (location.recipients, location.creates) = (destination.recipient.clone(), true);
+        let location = destination.location();
         let (archive, client) = (Archive::open(&location)?, Client::new(options).await?);
         let mut settings = Settings::default();
         settings.endpoints = client.seeds().to_vec();
@@ -249,22 +268,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_doubtful_retention_deletes_nothing() {
-        for (flags, seconds, expected) in [
-            ("--retention=6", 0, "6d for days, 6h for hours"),
-            ("--retention=86399", 0, "no unit"),
-            ("--retention=6m", 0, "186d"),
-            ("--retention=6m --full-interval=1m", 360, ""),
-            ("--retention=6s --full-interval=6", 6, "6h for hours"),
-            ("--retention=86400", 86_400, ""),
-            ("--retention=0", 0, ""),
+    fn an_ambiguous_time_is_refused() {
+        for (flags, expected) in [
+            ("--retention=6", "6d for days, 6h for hours"),
+            ("--retention=86399", "no unit"),
+            ("--retention=6m", "186d"),
+            ("--retention=6m --full-interval=1m", ""),
+            ("--retention=6s --full-interval=6", "6h for hours"),
+            ("--retention=86400", ""),
+            ("--retention=0", ""),
         ] {
             let words = ["run", "--to=a"].into_iter().chain(flags.split(' '));
             let matches = Run::augment_args(Command::new("run")).get_matches_from(words);
-            let (run, mut doubts) = (Run::from_arg_matches(&matches).unwrap(), Doubts::default());
-            assert_eq!(run.check_times(&mut doubts).as_secs(), seconds, "{flags}");
-            assert_eq!(doubts.warnings.is_empty(), expected.is_empty(), "{flags}");
-            assert!(doubts.warnings.concat().contains(expected), "{flags}");
+            let problems = Run::from_arg_matches(&matches).unwrap().ambiguous_times();
+            assert_eq!(problems.is_empty(), expected.is_empty(), "{flags}");
+            assert!(problems.concat().contains(expected), "{flags}");
         }
     }
 }

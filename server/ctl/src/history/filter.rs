@@ -5,9 +5,8 @@ use std::ffi::OsString;
 use clap::Args;
 use quorate_client::v3::KeyRange;
 
-use crate::doubts;
 use crate::error::{Error, Result};
-use crate::output::printable_bytes;
+use crate::output::{printable_bytes, warn_escaped};
 
 #[derive(Args)]
 pub(crate) struct KeyFilter {
@@ -35,7 +34,6 @@ impl KeyFilter {
     /// protect nothing.
     pub(crate) fn check(&self) -> Result<()> {
         let prefix = self.prefix.as_encoded_bytes();
-        doubts::warn_of_pattern(prefix);
         for pattern in self.matches.iter().chain(&self.exclude) {
             let pattern = pattern.as_encoded_bytes();
             if !states_after(pattern, prefix).contains(&true) {
@@ -48,7 +46,7 @@ impl KeyFilter {
             }
             if pattern.ends_with(b"/") || !pattern.contains(&b'*') && pattern.contains(&b'?') {
                 let pattern = printable_bytes(pattern);
-                doubts::warn([format!(
+                warn_escaped([format!(
                     "\"{pattern}\" must match a whole key, and only * and ** are wildcards; end it \
                      with /** for the keys below a directory"
                 )]);

@@ -21,9 +21,6 @@ pub(super) struct Conversion {
     /// etcd's --wal-dir, if it had one
     #[arg(long, value_name = "DIR", value_parser = crate::options::path_or_empty())]
     wal_dir: Option<PathBuf>,
-    /// Also apply the last log entries, which a killed member had not recorded as committed
-    #[arg(long)]
-    include_uncommitted: bool,
     /// Read only this one of etcd's two stores
     #[arg(long, value_name = "STORE", value_parser = ["v2", "v3"])]
     only: Option<String>,
@@ -37,9 +34,9 @@ impl Conversion {
                 "already exists; choose another --to-file, or pass --overwrite",
             ));
         }
+        check_not_swapped(data_dir)?;
         let mut reading = ReadOptions::default();
         reading.wal_dir = self.wal_dir.clone().filter(|it| !it.as_os_str().is_empty());
-        reading.include_uncommitted = self.include_uncommitted;
         reading.stores = match self.only.as_deref() {
             None => Stores::Both,
             Some("v2") => Stores::V2,
@@ -50,12 +47,6 @@ impl Conversion {
         progress.finish_and_clear();
         let contents = source.map_err(Error::new)?.contents;
         output::warn_all(&contents.warnings);
-        if quorate_runtime::is_formatted(&data_dir.join(etcd::CONVERTED)) {
-            errln!(
-                "Warning: quorate has run on this directory, and etcd's files lack its writes; to \
-                 save those, use `quoratectl snapshot save --data-dir`"
-            );
-        }
         // The user probably chose the wrong store. The message cannot promise that the other has
         // keys: it may be unreadable, or hold its keys only in the WAL.
         if let Some(store) = self.only.as_ref().filter(|_| contents.header.keys == 0) {
@@ -80,4 +71,23 @@ impl Conversion {
         errln!("Wrote and verified {name}. Next: quoratectl snapshot restore {name}");
         Ok(summary)
     }
+}
+
+/// Refuses a directory on which quorate has served, because etcd's files lack those writes.
+fn check_not_swapped(data_dir: &Path) -> Result<()> {
+    // Users also name the subdirectory `member`.
+    let top = match data_dir.join("snap").is_dir() {
+        true => data_dir.join(".."),
+        false => data_dir.to_owned(),
+    };
+    let state = quorate_runtime::DirectoryState::read(&top.join(etcd::CONVERTED));
+    // Files that are too damaged to tell may hold writes too.
+    if top.join(etcd::RECEIPT).exists() || state.map_or(true, |it| it.is_initialized) {
+        return Err(in_file(data_dir)(
+            "quorate has run on this directory, and etcd's files lack its writes; save the data \
+             with `quoratectl snapshot save FILE --data-dir DIR`. For only what etcd wrote, copy \
+             the subdirectory `member` to an empty directory, and import that",
+        ));
+    }
+    Ok(())
 }

@@ -1,10 +1,12 @@
 //! `import`: brings in keys from a JSON file, a running etcd or etcd's data directory.
 //!
 //! v2 names an in-order key after the index that created it, so an import raises the target's index
-//! above the source's. Otherwise new in-order keys would sort before the imported ones.
+//! above the source's. Otherwise new in-order keys would sort before the imported ones. That clears
+//! the history of all keys, so it is refused if the target has any.
 
 mod access;
 mod data_dir;
+mod file;
 mod file_keys;
 mod follow;
 mod plan;
@@ -13,7 +15,6 @@ mod target;
 mod v3;
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -30,9 +31,7 @@ use target::{Target, name_some};
 
 use crate::atomic_file::in_file;
 use crate::client::Client;
-use crate::doubts;
 use crate::error::{Error, Result};
-use crate::file_kind;
 use crate::follower::name_keys;
 use crate::options::{Api, Options};
 use crate::output::{self, errln, outln};
@@ -86,7 +85,6 @@ pub(crate) struct Import {
 
 impl Import {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
-        doubts::warn_of_pattern(self.prefix());
         if let Some(urls) = &self.from_v3 {
             return self.copy_v3(urls, options).await;
         }
@@ -115,17 +113,7 @@ impl Import {
     }
 
     async fn copy_file(&self, file: &std::path::Path, options: &Options) -> Result<()> {
-        let mut text = Vec::new();
-        if file.as_os_str() == "-" {
-            io::stdin().read_to_end(&mut text)?;
-        } else {
-            text = std::fs::read(file).map_err(in_file(file))?;
-        }
-        if let Some(advice) = file_kind::advice(&text) {
-            return Err(in_file(file)(advice));
-        }
-        let export = tree::parse_export(&text).map_err(in_file(file))?;
-        drop(text);
+        let export = file::read(file)?;
         let (mut nodes, mut keys) = (export.nodes, export.keys);
         // A file with only flat keys was exported through v3, and they may not be valid v2 paths.
         let is_v3 = options.api_flag == Some(Api::V3) || nodes.is_empty() && !keys.is_empty();
@@ -287,11 +275,17 @@ impl Import {
         let plan = Plan::new(&current, wanted, self.prune, target.clock.now());
         self.check_conflicts((!plan.conflicts.is_empty()).then(|| name_some(&plan.conflicts)))?;
         let raise = self.index_for(wanted, source_index, index);
-        if let Some(raise) = raise {
-            errln!(
-                "Warning: raising the cluster's v2 index to {raise} clears its history, for \
-                 watches and for undo. --keep-index keeps both"
-            );
+        // A repeated `--follow` renews its own headroom, in a cluster that clients do not use yet.
+        let is_mirror = self.remote.follow && index >= FOLLOW_HEADROOM;
+        if let Some(raise) = raise.filter(|_| !is_mirror)
+            && target.may_have_history().await?
+        {
+            return Err(Error::new(format!(
+                "this import would raise the cluster's v2 index from {index} to {raise}, which \
+                 erases the history of all keys, for watches and for undo. Pass --keep-index to \
+                 keep the history; new in-order keys may then sort before imported ones. To give \
+                 it up instead, first raise the index with PUT /admin/index. Nothing was changed"
+            )));
         }
         Ok((plan, raise))
     }

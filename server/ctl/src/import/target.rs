@@ -51,6 +51,20 @@ impl Target {
         Ok((nodes, index))
     }
 
+    /// Whether the history has a change to any key. If the cluster does not tell, it may have.
+    pub(super) async fn may_have_history(&self) -> Result<bool> {
+        // In base64, the range of all keys.
+        let request = Request::get("/admin/history")
+            .query("key", "AA==")
+            .query("range_end", "AA==")
+            .query("values", false)
+            .query("limit", 1);
+        let page = self.client.send(request).await?.json::<serde_json::Value>();
+        Ok(page.map_or(true, |page| {
+            !page["events"][0].is_null() || !page["next"].is_null()
+        }))
+    }
+
     pub(super) async fn advance_index(&self, index: u64) -> Result<()> {
         let request = Request::new(Method::PUT, "/admin/index").json(&json!({ "index": index }));
         let response = self.client.send(request).await?.success();

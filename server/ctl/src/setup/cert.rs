@@ -1,6 +1,5 @@
 //! `cert`: the commands that change or list the directory of `init`.
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -16,10 +15,10 @@ use super::report::{self, Report, START, placement, quoted};
 use super::settings::{Flags, Settings};
 use super::update::{Purpose, Update, record_current};
 use crate::atomic_file::in_file;
-use crate::doubts;
 use crate::error::{Error, Result};
+use crate::local_input;
 use crate::options::Options;
-use crate::output::counted;
+use crate::output::{counted, warn_escaped};
 
 const COPY: &str =
     "Copy the files of each folder to its member or client; no member needs a restart.";
@@ -129,7 +128,7 @@ fn add_member(directory: &mut Directory, member: &Member, is_standby: bool) -> R
     member.check_beside(&members, settings.metrics_port)?;
     check_absent(directory, name)?;
     members.push(member.clone());
-    doubts::warn(member::doubts(&members));
+    warn_escaped(member::warnings(&members));
     settings.standby.remove(name);
     settings.standby.extend(is_standby.then(|| name.clone()));
     settings.write(directory)?;
@@ -161,7 +160,7 @@ fn add_member(directory: &mut Directory, member: &Member, is_standby: bool) -> R
 fn add_client(directory: &mut Directory, name: &str) -> Result<Report> {
     check_name(name).map_err(Error::new)?;
     if name.parse::<IpAddr>().is_ok() {
-        doubts::warn([format!(
+        warn_escaped([format!(
             "{name} is taken as a user's name; a member is NAME={name}"
         )]);
     }
@@ -194,7 +193,7 @@ pub(super) fn update(
 ) -> Result<Report> {
     let (members, mut settings) = (Folder::members(directory)?, Settings::read(directory)?);
     let clash = |(position, it): (_, &Member)| it.check_beside(&members[..position], None).err();
-    doubts::warn(
+    warn_escaped(
         members
             .iter()
             .enumerate()
@@ -324,7 +323,9 @@ fn revoke(directory: &mut Directory, names: &[String]) -> Result<Report> {
 /// The certificates that an argument of `revoke` stands for.
 fn certificates_of(directory: &Directory, name: &str) -> Result<Vec<Certificate>> {
     if name.contains('/') {
-        let text = fs::read_to_string(name).map_err(in_file(Path::new(name)))?;
+        let path = Path::new(name);
+        let bytes = local_input::small_file(path).map_err(in_file(path))?;
+        let text = String::from_utf8_lossy(&bytes);
         let own = issued::own_authorities(directory)?;
         let is_issued = |it: &Certificate| own.contains(&it.issuer) && !own.contains(&it.name);
         let problem = "not the certificate of a member or client from this directory's CAs";
@@ -340,7 +341,7 @@ fn certificates_of(directory: &Directory, name: &str) -> Result<Vec<Certificate>
     }
     let records = issued::records_of(directory, name)?;
     if records.iter().any(|it| it.is_found) {
-        doubts::warn([format!(
+        warn_escaped([format!(
             "0.5.0 kept no record of renewals. If it has renewed {name}, the earlier certificates \
              still work: revoke their files too, or change the CAs"
         )]);
@@ -349,7 +350,7 @@ fn certificates_of(directory: &Directory, name: &str) -> Result<Vec<Certificate>
         .names_in(&format!("{ISSUED}/{name}"))?
         .contains(SERVER.name)
     {
-        doubts::warn([format!(
+        warn_escaped([format!(
             "clients read no revocation list; if the server key of {name} has leaked, also change \
              the CAs"
         )]);

@@ -13,10 +13,10 @@ use super::member::{self, Member, ROOT};
 use super::report::{Report, START, placement, quoted};
 use super::settings::{Flags, Settings};
 use super::update::{Purpose, Update};
-use crate::atomic_file::in_file;
-use crate::doubts;
+use crate::atomic_file::{check_local, in_file};
 use crate::error::Result;
 use crate::options::Options;
+use crate::output::warn_escaped;
 
 const PERMIT_TEXT: &str = "This file lets the member form a new, empty cluster, once.\n";
 
@@ -38,17 +38,18 @@ pub(crate) struct Init {
 impl Init {
     pub(crate) fn run(self, options: &Options) -> Result<()> {
         let (path, members) = (&self.directory, &self.members);
+        check_local("the directory", path)?;
         for (position, member) in members.iter().enumerate() {
             member.check_beside(&members[..position], self.flags.metrics_port)?;
         }
         if path.to_string_lossy().parse::<Member>().is_ok() {
-            doubts::warn([format!(
+            warn_escaped([format!(
                 "{0} is taken as the directory, and is not a member; did you mean `quoratectl init \
                  cluster {0} …`?",
                 path.display()
             )]);
         }
-        doubts::warn(member::doubts(members));
+        warn_escaped(member::warnings(members));
         match fs::read_dir(path).map(|mut it| it.next()) {
             Ok(Some(_)) => self.repeat(options),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(in_file(path)(error)),

@@ -10,9 +10,8 @@ use url::Url;
 use super::authority::CLIENT;
 use super::directory::Directory;
 use super::folders::{CONFIGURATION, Configuration, Folder, hosts};
-use crate::doubts;
 use crate::error::{Error, Result};
-use crate::output::double_quoted;
+use crate::output::{double_quoted, warn_escaped};
 
 /// Marks the file of a standby. It is a comment because released servers refuse an unknown key.
 pub(crate) const STANDBY_COMMENT: &str = "# A standby: after a restore, add this member again.";
@@ -92,7 +91,7 @@ impl Lists {
             None => self.earlier_hosts.contains(&hosts_in(current)),
         };
         if !is_unedited {
-            doubts::warn([format!(
+            warn_escaped([format!(
                 "{file} keeps its edited endpoints; the members are {wanted}"
             )]);
             return Ok(());

@@ -194,33 +194,33 @@ fn is_public(address: IpAddr) -> bool {
 }
 
 /// Warnings about members that were probably meant otherwise.
-pub(super) fn doubts(members: &[Member]) -> Vec<String> {
-    let mut doubts = Vec::new();
+pub(super) fn warnings(members: &[Member]) -> Vec<String> {
+    let mut warnings = Vec::new();
     for member in members {
         let Member { name, host, .. } = member;
         if name.parse::<IpAddr>().is_ok() && member.address().is_none() {
-            doubts.push(format!(
+            warnings.push(format!(
                 "{name} is taken as a name; did you mean {host}={name}?"
             ));
         }
         if member.client_port == CLIENT_PORT + 1 {
-            doubts.push(format!(
+            warnings.push(format!(
                 "{name} gets 2380 for clients and 2381 for peers; leave out the port for the usual \
                  2379 and 2380"
             ));
         }
         if member.is_on_loopback() && !members.iter().all(Member::is_on_loopback) {
-            doubts.push(format!(
+            warnings.push(format!(
                 "members on other machines cannot reach {name} at {host}"
             ));
         }
         if member.address().is_some_and(|it| it.is_multicast()) {
-            doubts.push(format!(
+            warnings.push(format!(
                 "{name} cannot serve on the multicast address {host}"
             ));
         }
     }
-    doubts
+    warnings
 }
 
 /// A name becomes a folder, a common name, and a word in commands.

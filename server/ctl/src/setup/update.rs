@@ -12,8 +12,8 @@ use super::issued::{self, Record};
 use super::lists::Lists;
 use super::settings::Settings;
 use super::tls_paths::TlsPaths;
-use crate::doubts;
 use crate::error::{Error, Result};
+use crate::output::warn_escaped;
 
 /// The work of a command besides the repair of missing and outdated files.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl<'a> Update<'a> {
             return Err(update.problems.remove(0));
         }
         let warning = |it| format!("{it}. Correct that, and run `quoratectl cert update`");
-        doubts::warn(update.problems.iter().map(warning));
+        warn_escaped(update.problems.iter().map(warning));
         update.settings.write(update.directory)?;
         update.directory.commit()
     }
@@ -125,7 +125,7 @@ impl<'a> Update<'a> {
                 .any(|it| self.purpose == Purpose::Add(&it.name));
         let names = absent.join(" ");
         if changes_members && absent.len() <= members.len() {
-            doubts::warn([format!(
+            warn_escaped([format!(
                 "dropping {names} from the members, for lack of a folder"
             )]);
         } else {
@@ -161,7 +161,7 @@ impl<'a> Update<'a> {
             let lacking = hosts
                 .difference(&old.hosts)
                 .find(|it| !LOOPBACK.contains(&it.as_str()));
-            doubts::warn(match is_renewed {
+            warn_escaped(match is_renewed {
                 true => Some(format!("{file} was from another CA, and is replaced")),
                 false => lacking.map(|it| format!("{file} is from another CA, and lacks {it}")),
             });
@@ -197,7 +197,7 @@ impl<'a> Update<'a> {
             }
         };
         let dropped = old.iter().flat_map(|it| it.hosts.difference(&hosts));
-        doubts::warn(dropped.map(|host| format!("{file} no longer covers {host}")));
+        warn_escaped(dropped.map(|host| format!("{file} no longer covers {host}")));
         let name = old.as_ref().map_or(&folder.name, |it| &it.name);
         let (signer, lifetime) = (self.signer(role, is_renewed)?, self.settings.lifetime());
         let record = Record {

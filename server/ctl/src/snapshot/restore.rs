@@ -25,7 +25,7 @@ use super::ownership::Owner;
 use super::stdin;
 use super::summary::Summary;
 use crate::archive_flags::ReadOptions;
-use crate::atomic_file::in_file;
+use crate::atomic_file::{check_local, in_file};
 use crate::error::{Error, Result};
 use crate::options::{Options, path_or_empty};
 use crate::output::{self, errln, outln};
@@ -95,6 +95,9 @@ impl Restore {
         // Scripts pass unset variables, which etcd takes as the default.
         for path in [&mut self.data_dir, &mut self.wal_dir] {
             path.take_if(|it| it.as_os_str().is_empty());
+        }
+        if let Some(data_dir) = &self.data_dir {
+            check_local("--data-dir", data_dir)?;
         }
         let mut restore = RestoreOptions::default();
         restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
@@ -212,7 +215,7 @@ impl Restore {
             None => {}
         }
         let mut reader = match Input::open(path, !self.skip_hash_check)? {
-            Input::Etcd(snapshot) => return Ok((snapshot.contents, snapshot.checksum)),
+            Input::Etcd(snapshot) => return Ok(etcd_state(snapshot)),
             Input::Backup(reader) => reader,
         };
         let checksum = Summary::of_file(path)?.sha256;
@@ -231,9 +234,7 @@ impl Restore {
             return Err(in_file(path)("--for-move needs a snapshot of etcd"));
         }
         let snapshot = SnapshotFile::open_for_move(file.into_inner(), !self.skip_hash_check, start);
-        let SnapshotFile {
-            contents, checksum, ..
-        } = snapshot.map_err(in_file(path))?;
+        let (contents, checksum) = etcd_state(snapshot.map_err(in_file(path))?);
         output::warn_all(&contents.warnings);
         // Members form a cluster only if their checksums are equal, and so must their states be.
         let checksum = format!("{checksum}+move@{}", contents.header.index);
@@ -275,6 +276,16 @@ impl Restore {
         cluster.check_founders().map_err(Error::new)?;
         Ok(Some(cluster.members))
     }
+}
+
+/// The data of a snapshot, and the checksum by which members compare their restores. Release 0.6.0
+/// leaves out the auth revision, so a member that it restored must not match.
+fn etcd_state(snapshot: SnapshotFile) -> (Contents, String) {
+    let checksum = match snapshot.auth_revision {
+        0 | 1 => snapshot.checksum,
+        revision => format!("{}+auth@{revision}", snapshot.checksum),
+    };
+    (snapshot.contents, checksum)
 }
 
 /// Fails before the backup is read. The restore checks again, while it holds the directory's lock.

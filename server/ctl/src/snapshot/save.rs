@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use super::destination::{Destination, warn_unconfirmed};
 use super::summary::Summary;
 use super::{download, save_etcd};
-use crate::atomic_file::in_file;
+use crate::atomic_file::{check_local, in_file};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::options::{Options, path_or_empty, variable};
@@ -73,6 +73,7 @@ impl DirectoryBackup {
                  continuous backup, or give both --data-dir and --backup-dir",
             ));
         };
+        check_local("--backup-dir", &backup_dir)?;
         if is_formatted(&backup_dir) || is_formatted(&backup_dir.join(CONVERTED)) {
             return Err(in_file(&backup_dir)("--backup-dir is a data directory"));
         }

@@ -8,7 +8,6 @@ use clap::Args;
 use http::Method;
 
 use crate::client::{Client, Request};
-use crate::doubts;
 use crate::error::{Result, required};
 use crate::event::Node;
 use crate::options::{Api, Options};
@@ -31,7 +30,6 @@ pub(crate) struct Tree {
 
 impl Tree {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
-        doubts::warn_of_pattern(self.key.as_encoded_bytes());
         if options.api == Api::V3 {
             return v3::draw(&self, options).await;
         }

@@ -8,7 +8,6 @@ use tokio::process::Command;
 use super::keys::Key;
 use super::watcher::Watcher;
 use crate::client::Client;
-use crate::doubts;
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output::{errln, outln};
@@ -49,7 +48,6 @@ struct Scope {
 
 impl Scope {
     async fn watch(&self, key: &str, options: &Options) -> Result<Watcher> {
-        doubts::warn_of_pattern(key.as_bytes());
         let client = Client::connect(options).await?;
         // Interrupting a watch counts as success, even while it is blocked on a full pipe.
         let mut interrupts = signals::interrupts()?;

@@ -11,7 +11,6 @@ use serde_json::json;
 use super::context::Context;
 use super::input::Keys;
 use super::print::{Format, Printer, Response, Text, go};
-use crate::doubts;
 use crate::error::{Error, Result};
 use crate::input;
 use crate::options::Options;
@@ -278,7 +277,6 @@ impl RoleCommand {
                         Error::bad_arguments(format!("invalid permission type: {access}"))
                     })?;
                 let (range, line) = (keys.range()?, format!("Role {name} updated"));
-                doubts::warn_of_pattern(&range.key);
                 let perm = Some(pb::Permission {
                     perm_type: access.into(),
                     key: range.key,

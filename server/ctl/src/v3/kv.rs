@@ -13,7 +13,6 @@ use super::context::Context;
 use super::input::{Keys, integer};
 use super::long_calls;
 use super::print::{Format, Printer, Text, unsupported};
-use crate::doubts;
 use crate::error::{Error, Result};
 use crate::input;
 use crate::output::{errln, printable_bytes};
@@ -152,7 +151,6 @@ impl Command {
                     client.call(request).await?
                 };
                 if response.count == 0 {
-                    doubts::warn_of_pattern(get.keys.key.as_encoded_bytes());
                     mention_v2_path(client, &get.keys).await;
                 }
                 match get.print_value_only {
@@ -167,7 +165,6 @@ impl Command {
                 let client = context.connect().await?;
                 let response = long_calls::delete(&client, request).await?;
                 if response.deleted == 0 {
-                    doubts::warn_of_pattern(del.keys.key.as_encoded_bytes());
                     mention_v2_path(client, &del.keys).await;
                 }
                 print_delete(printer, &response);

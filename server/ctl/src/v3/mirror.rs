@@ -13,7 +13,6 @@ use quorate_proto::event::EventType;
 
 use super::context::{Context, Globals};
 use super::watch::cancel_reason;
-use crate::doubts;
 use crate::error::{Error, Result};
 use crate::output::{outln, printable};
 
@@ -86,7 +85,6 @@ impl MakeMirror {
                 ));
             }
         };
-        doubts::warn_of_pattern(source_prefix);
         let source = context.connect().await?;
         let mut destination = Destination {
             client: self.connect(context).await?,

@@ -15,7 +15,6 @@ use tokio::sync::mpsc;
 use super::context::Context;
 use super::input::{RequestText, parse_line};
 use super::print::{Format, Printer, Text, go, to_json};
-use crate::doubts;
 use crate::error::{Error, Result, exit};
 use crate::output::{errln, outln, printable, printable_bytes};
 
@@ -171,7 +170,6 @@ impl Request {
             }
         };
         let key = key.as_encoded_bytes();
-        doubts::warn_of_pattern(key);
         let range = match (self.prefix, end.as_deref().map(OsStr::as_encoded_bytes)) {
             (false, end) => KeyRange::new(key, end.unwrap_or_default()),
             (true, None) => KeyRange::prefix(key),

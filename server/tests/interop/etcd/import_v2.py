@@ -40,7 +40,6 @@ class Case(NamedTuple):
     has_v3_key: bool = False
     has_several_segments: bool = False
     has_uncommitted_write: bool = False
-    flags: tuple[str, ...] = ()
 
 
 FIXTURES = {
@@ -52,7 +51,7 @@ FIXTURES = {
 CASES = FIXTURES | {
     "several-segments": Case(has_several_segments=True),
     "several-segments-killed": Case(has_several_segments=True, has_snapshot=True, is_killed=True),
-    "three-killed": Case(members=3, is_killed=True, flags=("--include-uncommitted",)),
+    "three-killed": Case(members=3, is_killed=True),
     "three-uncommitted": Case(
         members=3, has_snapshot=True, has_v3_key=True, has_uncommitted_write=True
     ),
@@ -227,14 +226,17 @@ def check_directory(stack, scratch, binaries, name, rng):
     case = CASES[name]
     etcd, served = make_directory(stack, scratch, case, rng, 200)
     before, backup = checksums(etcd.data_dir), scratch / "backup"
-    command = ["import", "--from-data-dir", etcd.data_dir, "--to-file", backup, *case.flags]
+    command = ["import", "--from-data-dir", etcd.data_dir, "--to-file", backup]
     said = ctl(binaries, *command, "--only=v2", "--dry-run")
     ctl(binaries, *command)
     assert checksums(etcd.data_dir) == before
     assert ("leaves out" in said) == case.has_v3_key, said
     ctl(binaries, "snapshot", "restore", backup, "--data-dir", scratch / "default")
     quorate = start_quorate(stack, scratch, binaries)
-    assert_same(served, quorate.contents(), ["value", "dir", "createdIndex", "modifiedIndex"], 300)
+    contents = quorate.contents()
+    # The files cannot tell this write from one that was acknowledged, so it is imported.
+    assert (contents.pop("/uncommitted", None) is not None) == case.has_uncommitted_write
+    assert_same(served, contents, ["value", "dir", "createdIndex", "modifiedIndex"], 300)
     for user, path, status in [
         (ROOT, "auth/users", 200),
         (ALICE, "keys/last", 200),

@@ -12,6 +12,7 @@ use super::{Ctl, keys, on, put, raise_index, value, watch_from};
 use crate::support::assert_contains;
 use crate::support::blocking::ask;
 use crate::support::process::Process;
+use crate::support::v3;
 
 #[test]
 fn an_export_imports_to_the_same_subtree() {
@@ -33,10 +34,8 @@ fn an_export_imports_to_the_same_subtree() {
     for key in ["app", "ttl"] {
         ctl.run(&on(&source, &format!("export {key}/ --to-file={key}.json")));
         for flag in [" --dry-run", ""] {
-            let (_, notes) = ctl.run(&on(&target, &format!("import {key}.json{flag}")));
-            // Only `app` has an in-order key. Its import raises the v2 index above that key's
-            // number, which clears the history.
-            assert_eq!(notes.contains("clears its history"), key == "app");
+            // `app` has an in-order key. The target is still unused, so its index may rise.
+            ctl.run(&on(&target, &format!("import {key}.json{flag}")));
         }
     }
     let exported = fs::read_to_string(ctl.path("app.json")).expect("exported");
@@ -56,9 +55,9 @@ fn an_export_imports_to_the_same_subtree() {
 async fn an_export_lists_the_keys_that_only_v3_can_see_separately() {
     let ctl = Ctl::new();
     let server = ctl.serve("data");
-    let client = crate::support::v3::connect(server.address);
+    let client = v3::connect(server.address);
     for key in ["plain", "/app/", "/app/a", "/app/a/b", "/apple//", "/ok/x"] {
-        crate::support::v3::put(&client, key, "value").await;
+        v3::put(&client, key, "value").await;
     }
     for (root, count) in [("/", Some(4)), ("/app", Some(2)), ("/ok", None)] {
         let export = ctl.json(&on(&server, &format!("export {root}")));
@@ -106,12 +105,68 @@ fn existing_keys_change_only_on_request() {
 
     // A guest can read the keys only through listings.
     ctl.run(&on(&server, "user add root:secret"));
-    ctl.run(&on(&server, "--api v2 auth enable"));
+    ctl.run(&on(&server, "--api=v2 auth enable"));
+    let grant = "--api=v2 -u root:secret role grant guest --rw --path /*";
+    ctl.run(&on(&server, grant));
     let before = index();
     ctl.run(&on(&server, "import file --prune --prefix=/a"));
     assert_eq!(values(), ["new", "new", "", "1"]);
     assert_eq!(index(), before + 1, "equal keys are not written again");
-    assert_contains(&ctl.run(&on(&server, "export")).1, "omits hidden keys");
+    let (_, warning) = ctl.run(&on(&server, "--api=v2 export"));
+    assert_contains(&warning, "omits hidden keys");
+}
+
+#[test]
+fn an_import_does_not_erase_the_history_of_a_cluster_in_use() {
+    let ctl = Ctl::new();
+    let (source, target) = (ctl.serve("source"), ctl.serve("target"));
+    let first = keys(target.address, "PUT", "/own?value=1").index();
+    put(&target, &["/own?value=2"]);
+    raise_index(&source, 9000);
+    keys(source.address, "POST", "/queue");
+    ctl.run(&on(&source, "export / --to-file=file"));
+    let live = format!("import --from={}", source.address);
+    for line in ["import file", &live, &format!("{live} --follow")] {
+        ctl.fails(&on(&target, line), "Pass --keep-index");
+    }
+    assert_eq!(keys(target.address, "GET", "/queue").status, 404);
+    ctl.run(&on(&target, "import file --keep-index"));
+    assert!(keys(target.address, "GET", "/queue").is_done());
+    assert_eq!(
+        watch_from(target.address, "/own", first).field("value"),
+        "1"
+    );
+}
+
+#[tokio::test]
+async fn an_export_without_the_root_role_is_complete_or_fails() {
+    let ctl = Ctl::new();
+    let server = ctl.serve("data");
+    put(
+        &server,
+        &[
+            "/app/plain/binary?value=%fe%00",
+            "/app/plain/_hidden?value=1",
+            "/app/ttl/key?ttl=900",
+            "/app/hidden-ttl/_key?ttl=900",
+            "/app/empty/directory?dir=true",
+        ],
+    );
+    v3::put(&v3::connect(server.address), "/app/plain//v3", "1").await;
+    v3::enable_auth(server.address, "alice", ["READ", "/app/", "/app0"]).await;
+    let export = |key: &str| on(&server, &format!("-u alice:secret export /app/{key}"));
+    let (exported, _) = ctl.run(&export("plain"));
+    for text in [r#""valueBase64":"/gA=""#, "/_hidden", "//v3"] {
+        assert_contains(&exported, text);
+    }
+    for (key, lacking) in [
+        ("ttl", "the v2 TTL of /app/ttl/key"),
+        ("hidden-ttl", "the v2 TTL of /app/hidden-ttl/_key"),
+        ("empty", "the empty directory /app/empty/directory"),
+    ] {
+        ctl.fails(&export(key), lacking);
+        ctl.run(&format!("--api=v2 {}", export(key)));
+    }
 }
 
 #[test]
@@ -189,6 +244,8 @@ fn follow_copies_changes_until_it_is_interrupted() {
     ctl.fails(&on(&source, &line), "the same cluster");
     let prune = format!("import --from={} --prefix=/own --prune", source.address);
     ctl.fails(&on(&target, &prune), "no keys at /own");
+    // The target has history, which only its operator may give up.
+    raise_index(&target, 200_000_000);
     let importer = Importer::start(&ctl, &on(&target, &line));
     let is_copied = |key: &str| {
         put(&source, &[&format!("{key}?value=1")]);

@@ -1,6 +1,7 @@
 //! Tests of backup, restore, import and export, through `quoratectl` and server processes.
 
 mod access;
+mod auth_revision;
 mod continuous;
 mod etcd;
 mod etcd_v3;
@@ -8,10 +9,12 @@ mod follow;
 mod format;
 mod import;
 mod import_v3;
+mod local_input;
 mod outage;
 mod permissions;
 mod restore;
 mod revision_jump;
+mod settings;
 mod swap;
 
 use std::net::SocketAddr;

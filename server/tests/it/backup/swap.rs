@@ -145,6 +145,21 @@ async fn data_that_has_served_is_not_converted_again_or_preferred_to_a_backup() 
     assert_serves(&ctl, "swapped", &[SWAP], "etcd").await;
 }
 
+#[test]
+fn a_swapped_directory_is_not_imported_without_quorates_writes() {
+    let ctl = fixtures();
+    let refusal = "quorate has run on this directory";
+    for name in ["swapped", "swapped/member"] {
+        ctl.fails(&format!("import --from-data-dir={name}"), refusal);
+    }
+    drop(Process::start(&ctl.path("swapped"), &[SWAP]));
+    fs::rename(ctl.path("swapped/quorate"), ctl.path("moved")).expect("moved");
+    ctl.fails("import --from-data-dir=swapped", refusal);
+    assert!(!ctl.path("etcd.backup").exists());
+    replace_member(&ctl, "copy", "swapped");
+    ctl.run("import --from-data-dir=copy");
+}
+
 #[tokio::test]
 async fn a_swap_beyond_the_quota_is_refused_with_the_size_that_quorate_counts() {
     let ctl = Ctl::new();

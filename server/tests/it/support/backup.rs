@@ -17,7 +17,7 @@ use crate::support::programs::ctl_program;
 /// Long enough for an S3 store to restart on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The S3 credentials of all tests. A directory ignores them.
+/// The S3 credentials of all tests.
 pub(crate) const CREDENTIALS: [(&str, &str); 2] = [
     ("AWS_ACCESS_KEY_ID", "test-id"),
     ("AWS_SECRET_ACCESS_KEY", "test-secret"),
@@ -49,7 +49,7 @@ impl Runner {
         let log = cluster.path(&format!("backup-{}.log", metrics.port()));
         command
             .env_clear()
-            .envs(CREDENTIALS)
+            .envs(CREDENTIALS.into_iter().filter(|_| flags.contains("s3://")))
             .current_dir(cluster.path(""))
             .arg(format!("--endpoints={}", cluster.addresses()[0]))
             .args(["backup", "run", "--interval=50ms"])

@@ -50,7 +50,7 @@ fn ctl(cluster: &Cluster, line: &str) -> Output {
 fn command(cluster: &Cluster, line: &str) -> Command {
     let mut command = quoratectl(&cluster.path(""));
     command
-        .envs(CREDENTIALS)
+        .envs(CREDENTIALS.into_iter().filter(|_| line.contains("s3://")))
         .arg(format!("--endpoints={}", cluster.addresses()[0]))
         .arg("--total-timeout=60s")
         .args(line.split(' '));

@@ -1,69 +1,88 @@
-//! Warns of quoratectl's [doubtful settings](quorate_config::doubts).
+//! Refuses misspelled and ambiguous environment variables, which would otherwise be ignored. The
+//! messages never quote a value, which may be a password.
 
 use std::env;
 
 use quorate_client::parse_bool;
-use quorate_config::doubts::{closest, pattern};
+use quorate_config::doubts::closest;
 
+use crate::error::{Error, Result};
 use crate::options::{VARIABLES, variable};
-use crate::output::{printable, warn_all};
+use crate::output::{printable, warn_escaped};
 
 /// The variables of `backup run`, which exist only after `QUORATECTL_`.
 const BACKUP_VARIABLES: &str = "BACKUP_TO BACKUP_RECIPIENT BACKUP_INTERVAL BACKUP_FULL_INTERVAL \
                                 BACKUP_RETENTION BACKUP_LISTEN_METRICS";
 
-#[derive(Default)]
-pub(crate) struct Doubts {
-    pub(crate) warnings: Vec<String>,
-    pub(crate) misspells_retention: bool,
-    pub(crate) misspells_recipient: bool,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// `backup run` or `backup full`.
+    WriteArchive,
+    Other,
 }
 
-#[derive(Debug, PartialEq)]
-struct UnknownVariable {
-    warning: String,
-    meant: Option<&'static str>,
+/// Checks the environment of a command that does not write a continuous backup.
+pub(crate) fn check() -> Result<()> {
+    refuse_all(&problems(Purpose::Other))
 }
 
-pub(crate) fn warn(doubts: impl IntoIterator<Item = String>) {
-    warn_all(doubts.into_iter().map(|doubt| printable(&doubt)));
+/// Fails with one line for each problem, if there is any.
+pub(crate) fn refuse_all(problems: &[String]) -> Result<()> {
+    if problems.is_empty() {
+        return Ok(());
+    }
+    let lines = Vec::from_iter(problems.iter().map(|it| printable(it)));
+    Err(Error::new(lines.join("\n")))
 }
 
-pub(crate) fn warn_of_pattern(key: &[u8]) {
-    warn(pattern(&String::from_utf8_lossy(key)));
-}
-
-/// The doubts about the environment. They never quote a value, which may be a password.
-pub(crate) fn variables() -> Doubts {
+/// The reasons to refuse the environment. Like etcdctl, it only warns of an unknown `ETCDCTL_*`.
+pub(crate) fn problems(purpose: Purpose) -> Vec<String> {
     let set = env::vars_os().filter(|(_, value)| !value.is_empty());
-    let unknown = Vec::from_iter(set.filter_map(|(name, _)| unknown_variable(name.to_str()?)));
-    let mut warnings = Vec::from_iter(unknown.iter().map(|it| it.warning.clone()));
-    warnings.sort();
-    if variable("API").is_some_and(|it| !matches!(&*it, "2" | "v2" | "3" | "v3")) {
-        warnings.push("ignoring ETCDCTL_API, which is neither 2 nor 3".to_owned());
+    let mut names = Vec::from_iter(set.filter_map(|(name, _)| name.into_string().ok()));
+    names.sort();
+    let mut problems = Vec::new();
+    for name in names {
+        let Some(fix) = correction(&name) else {
+            continue;
+        };
+        if is_refused(&name, purpose) {
+            problems.push(format!("unknown variable {name}: {fix}"));
+        } else if name.starts_with("ETCDCTL_") {
+            warn_escaped([format!("ignoring the unknown variable {name}: {fix}")]);
+        }
     }
     if variable("INSECURE_DISCOVERY").is_some_and(|it| parse_bool(&it).is_err()) {
-        let doubt = "ETCDCTL_INSECURE_DISCOVERY counts as on unless it is false or 0";
-        warnings.push(doubt.to_owned());
+        problems.push(
+            "QUORATECTL_INSECURE_DISCOVERY or ETCDCTL_INSECURE_DISCOVERY is not a boolean; set it \
+             to true or false"
+                .to_owned(),
+        );
     }
-    let misspells = |name| unknown.iter().any(|it| it.meant == Some(name));
-    Doubts {
-        warnings,
-        misspells_retention: misspells("BACKUP_RETENTION"),
-        misspells_recipient: misspells("BACKUP_RECIPIENT"),
-    }
+    problems
 }
 
-/// The doubt about a variable that seems meant for quoratectl, but that it does not read.
-fn unknown_variable(variable: &str) -> Option<UnknownVariable> {
+/// Other programs own the prefixes `ETCDCTL_` and `QUORATE_` too. Such a variable is refused only
+/// where ignoring it could leave backups unencrypted, or delete them early.
+fn is_refused(variable: &str, purpose: Purpose) -> bool {
+    let variable = variable.to_ascii_uppercase();
+    variable.starts_with("QUORATECTL_")
+        || purpose == Purpose::WriteArchive
+            && (variable.starts_with("QUORATE_") || variable.starts_with("ETCDCTL_BACKUP_"))
+}
+
+/// The fix for a variable that seems meant for quoratectl, but that it does not read.
+fn correction(variable: &str) -> Option<String> {
     let uppercase = variable.to_ascii_uppercase();
     let (prefix, name) = uppercase.split_once('_')?;
+    // Kubernetes sets these for a Service with a name such as `quorate-backup`.
+    let is_service = name.split('_').any(|it| matches!(it, "SERVICE" | "PORT"));
+    if is_service {
+        return None;
+    }
     let (shared, mut own) = (VARIABLES.split(' '), BACKUP_VARIABLES.split(' '));
     let is_read = match prefix {
         "QUORATECTL" => shared.clone().chain(own.clone()).any(|it| it == name),
         "ETCDCTL" => shared.clone().any(|it| it == name),
-        // Kubernetes sets these for a Service named `quorate-backup`.
-        "QUORATE" if name.contains("_SERVICE_") || name.contains("_PORT") => return None,
         "QUORATE" if name.starts_with("BACKUP_") && name != "BACKUP_LOG_BYTES" => false,
         "QUORATE" if name == "ENDPOINTS" => false,
         _ => return None,
@@ -80,18 +99,16 @@ fn unknown_variable(variable: &str) -> Option<UnknownVariable> {
         .or_else(|| known.filter(is_within).max_by_key(|it| it.len()))
         .or_else(|| own.find(|it| closest(name, it.strip_prefix("BACKUP_").into_iter()).is_some()))
         .or((name.starts_with("BACKUP_") && name.contains("KEEP")).then_some("BACKUP_RETENTION"));
-    let fix = match meant {
+    Some(match meant {
         // Scripts have variables of their own, such as `ETCDCTL_BIN`.
         None if !name.starts_with("BACKUP_") => return None,
-        None if name.contains("S3_") => "use AWS_ENDPOINT_URL or SSL_CERT_FILE".to_owned(),
-        None => "quoratectl has no such setting".to_owned(),
+        None if name.contains("S3_") => "use AWS_ENDPOINT_URL or SSL_CERT_FILE instead".to_owned(),
+        None => "quoratectl has no such setting; unset it".to_owned(),
         Some(meant) if prefix == "ETCDCTL" && !meant.starts_with("BACKUP_") => {
             format!("did you mean ETCDCTL_{meant}?")
         }
         Some(meant) => format!("did you mean QUORATECTL_{meant}?"),
-    };
-    let warning = format!("ignoring the unknown variable {variable}: {fix}");
-    Some(UnknownVariable { warning, meant })
+    })
 }
 
 #[cfg(test)]
@@ -114,8 +131,8 @@ mod tests {
             ("ETCDCTL_CA_CERT", "ETCDCTL_CACERT?"),
             ("etcdctl_endpoints", "ETCDCTL_ENDPOINTS?"),
         ] {
-            let doubt = unknown_variable(variable).expect(variable).warning;
-            assert!(doubt.contains(expected), "{doubt}");
+            let fix = correction(variable).expect(variable);
+            assert!(fix.contains(expected), "{fix}");
         }
         for variable in [
             "QUORATECTL_BACKUP_TO",
@@ -123,10 +140,12 @@ mod tests {
             "QUORATECTL_BIN",
             "ETCDCTL_CA",
             "QUORATE_NAME",
+            "QUORATECTL_STRICT_OUTPUT",
+            "QUORATECTL_BACKUP_SERVICE_PORT",
             "QUORATE_BACKUP_SERVICE_HOST",
             "QUORATE_BACKUP_PORT_2381_TCP",
         ] {
-            assert_eq!(unknown_variable(variable), None);
+            assert_eq!(correction(variable), None);
         }
     }
 }
