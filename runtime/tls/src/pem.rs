@@ -1,10 +1,10 @@
 //! Reads certificates, keys and revocation lists from PEM files.
 
 use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_util::files::read_limited;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -30,13 +30,17 @@ pub struct PemFile {
 }
 
 impl PemFile {
+    /// The size limit for a file. A revocation list of this size has about 500,000 entries.
+    pub const BYTES_MAX: u64 = 32 << 20;
+
     /// Reads the file. Blocks.
     ///
     /// # Errors
     ///
-    /// The file cannot be read.
+    /// The file cannot be read, or exceeds [`Self::BYTES_MAX`].
     pub fn read(path: &Path) -> Result<Self, String> {
-        let text = fs::read(path).map_err(|e| format!("{}: {e}", path.display()))?;
+        let text = read_limited(path, Self::BYTES_MAX);
+        let text = text.map_err(|e| format!("{}: {e}", path.display()))?;
         // A byte order mark would hide the first PEM section.
         let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
         Ok(Self {

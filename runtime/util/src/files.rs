@@ -1,11 +1,48 @@
-//! File operations whose forms in `std` hide an error or are not durable, and the limit on open
-//! files.
+//! File operations whose forms in `std` hide an error, have no limit or are not durable, and the
+//! limit on open files.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
 use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
 
+use rustix::fs::OFlags;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// How long [`read_limited`] waits for the end of a pipe.
+const PIPE_TIMEOUT: Duration = Duration::from_secs(5);
+const PIPE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Reads a file that a user has named. Fails if it has more than `bytes_max`, or is a pipe or device
+/// that does not end within five seconds. Blocks.
+pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    // Without this flag, opening a pipe waits for a writer, and reading it for data.
+    let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
+    let file = (File::options().read(true).custom_flags(nonblocking)).open(path)?;
+    let is_pipe = file.metadata()?.file_type().is_fifo();
+    let (mut file, mut bytes) = (file.take(bytes_max.saturating_add(1)), Vec::new());
+    let deadline = Instant::now() + PIPE_TIMEOUT;
+    loop {
+        match file.read_to_end(&mut bytes) {
+            // A pipe also reads as ended before its writer has opened it.
+            Ok(_) if is_pipe && bytes.is_empty() => {}
+            Ok(_) if file.limit() > 0 => return Ok(bytes),
+            Ok(_) => {
+                let text = format!("larger than the limit of {bytes_max} bytes; check the path");
+                return Err(io::Error::new(ErrorKind::FileTooLarge, text));
+            }
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+        if Instant::now() >= deadline {
+            let text = format!("no complete input within {PIPE_TIMEOUT:?}; use a regular file");
+            return Err(io::Error::new(ErrorKind::TimedOut, text));
+        }
+        thread::sleep(PIPE_POLL_INTERVAL);
+    }
+}
 
 /// Whether this user can see `path`. Unlike `Path::exists`, this reports a failing disk.
 pub fn exists(path: &Path) -> io::Result<bool> {
