@@ -15,7 +15,7 @@ use crate::settings::Settings;
 use crate::tool;
 
 /// Names the section for the copy of this program that runs in a network namespace.
-pub(crate) const ISOLATED: &str = "QUORATE_REPORT_ISOLATED";
+pub(crate) const ISOLATED: &str = "QUORATE_BENCH_ISOLATED";
 
 /// The requests of one row of the table.
 #[derive(Clone, Copy)]

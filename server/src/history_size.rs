@@ -1,6 +1,7 @@
-//! Sizes the history of a new cluster by the free disk space, unless `--history-bytes` is given.
+//! Finds the history limits that this member proposes. A new cluster's history is sized by the free
+//! disk space, unless `--history-bytes` is given.
 //!
-//! The limit is replicated, and the members' disks may differ. It is therefore chosen only once,
+//! That limit is replicated, and the members' disks may differ. It is therefore chosen only once,
 //! before any member has published its attributes. Restarts, elections and new members keep it.
 
 use quorate_core::RequestError;
@@ -17,7 +18,7 @@ const BYTES_MAX: u64 = 32 << 30;
 /// delay its return by minutes, for revisions that the other members still have.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 
-/// The settings to propose, if the cluster is new and the disk allows more than the initial limit.
+/// The settings to propose, if the cluster lacks those that the flags and the disk call for.
 pub(crate) async fn settings(
     node: &Node,
     view: &View,
@@ -28,21 +29,23 @@ pub(crate) async fn settings(
         view.members.is_empty()
             && view.settings.history_bytes == store::Settings::default().history_bytes
     };
-    if settings.history_bytes.is_some() || !is_new(view) {
+    let mut share = None;
+    if settings.history_bytes.is_none() && is_new(view) {
+        let available = node.diagnostics().await?.disk.available_bytes;
+        share = Some(share_of(available.unwrap_or(0), files));
+    }
+    let changed = |view: &View| {
+        let mut limits = settings.history_limits(&view.settings);
+        limits.history_bytes = (share.filter(|_| is_new(view))).unwrap_or(limits.history_bytes);
+        (limits != view.settings).then_some(limits)
+    };
+    if changed(view).is_none() {
         return Ok(None);
     }
-    let available = node.diagnostics().await?.disk.available_bytes;
-    let history_bytes = share_of(available.unwrap_or(0), files);
-    if history_bytes == view.settings.history_bytes {
-        return Ok(None);
-    }
-    // The store of a member that joins or restarts looks new until it has caught up.
+    // A proposal replaces all limits, and the store of a member that joins or restarts has earlier
+    // ones until it has caught up.
     node.catch_up().await?;
-    let view = node.view().await?;
-    Ok(is_new(&view).then(|| store::Settings {
-        history_bytes,
-        ..settings.history_limits(&view.settings)
-    }))
+    Ok(changed(&node.view().await?))
 }
 
 /// A quarter of the `available` bytes, in whole slices. A snapshot transfer keeps each slice open,

@@ -40,7 +40,6 @@
 //! | Index | v2's counter of changes |
 //! | Initialized | Of a data directory: its member has bootstrapped or joined a cluster |
 //! | Announce | To propose this member's name, client URLs and history limits |
-//! | Doubt | A warning about a valid setting whose likeliest misreading deletes or exposes data |
 //! | Finding | The result of one check of `quoratectl doctor`, with a severity and a fix |
 //! | Note | A result of those checks that may be intended, and so has no severity |
 //! | Obstacle | What a *rehearsal* finds would fail at a restart, or for a new connection |

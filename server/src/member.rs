@@ -14,6 +14,7 @@ use crate::auth::authorize::{Authorizer, Denied, Permit};
 use crate::auth::jwt::JwtVerifier;
 use crate::auth::owner;
 use crate::auth::passwords::Passwords;
+use crate::auth::requirement::AuthRequirement;
 use crate::auth::token::TokenLifetimes;
 use crate::calendar::Calendar;
 use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX, LocalReads, Settings};
@@ -39,6 +40,8 @@ pub(crate) struct Member {
     pub(crate) name: String,
     /// Enforces `--cors` and `--host-whitelist`.
     pub(crate) gatekeeper: AccessPolicy,
+    /// Whether keys are served only with authentication on.
+    pub(crate) auth_requirement: AuthRequirement,
     /// The cluster ID, as a header value.
     pub(crate) cluster_id: HeaderValue,
     /// Whether `quorum=false` is honored.
@@ -84,6 +87,7 @@ impl Member {
         let jwts = JwtVerifier::new(v3, node.cluster_id());
         Self {
             gatekeeper: AccessPolicy::new(settings.cors.clone(), settings.host_whitelist.clone()),
+            auth_requirement: AuthRequirement::new(settings),
             name: settings.cluster.name.clone(),
             cluster_id: HeaderValue::try_from(cluster_id).expect("hexadecimal digits"),
             node,

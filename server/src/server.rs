@@ -19,9 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::admin::events;
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
-use crate::config::{
-    ClientTls, HashCheckOptions, Listen, Options, Settings, UsageError, holds_member,
-};
+use crate::config::{ClientTls, Listen, Options, Settings, UsageError, holds_member};
 use crate::default_quota::DefaultQuota;
 use crate::etcd_swap;
 use crate::history_size;
@@ -51,6 +49,9 @@ const NOTICE_PERIOD: Duration = Duration::from_millis(50);
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(20);
 
 const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The time between comparisons of the members' state hashes, which read no data.
+const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The connection limit of the peer URLs' TCP listeners, in addition to the limit for clients.
 const PEER_CONNECTIONS_MAX: usize = 64;
@@ -248,6 +249,9 @@ impl Server {
         health.client_tls = record(&tls);
         health.peer_tls = record(&serving.peer_tls);
         let member = Member::new(node, &settings, log_level, health);
+        if let Some(refusal) = member.auth_requirement.refusal(&member.node) {
+            warn!("{refusal}");
+        }
         router.open_member(member, &settings);
         let mode = Mode::Member(running, run);
         Ok(Self { serving, mode, pod })
@@ -579,12 +583,11 @@ fn spawn_startup_tasks(node: &Node, settings: &Settings) -> impl Future<Output =
     spawn(crate::peer_probe::run(node.clone()));
     let (checked, first_check) = oneshot::channel();
     let announcing = announce(node.clone(), settings.clone(), may_serve);
-    let hash_check = settings.hash_check;
-    spawn(check_hashes(node.clone(), announcing, hash_check, checked));
+    spawn(check_hashes(node.clone(), announcing, checked));
     async move {
-        // `announce` ends this wait by sending, or by returning, which drops the sender.
-        let _ = announced.await;
-        if hash_check.at_startup {
+        // `announce` ends this wait by sending, or by returning, which drops the sender. The hash
+        // check begins only in the second case.
+        if announced.await.is_err() {
             let _ = first_check.await;
         }
     }
@@ -662,25 +665,14 @@ async fn announce(node: Node, settings: Settings, may_serve: oneshot::Sender<()>
 /// Starts comparing the members' state hashes once `announcing` has completed, and signals `done`
 /// after the first check. An earlier check could raise a false alarm: in a cluster converted from
 /// etcd, the members' password hashes may differ until `announce` has shared them.
-async fn check_hashes(
-    node: Node,
-    announcing: impl Future<Output = ()>,
-    settings: HashCheckOptions,
-    done: oneshot::Sender<()>,
-) {
+async fn check_hashes(node: Node, announcing: impl Future<Output = ()>, done: oneshot::Sender<()>) {
     announcing.await;
     node.allow_hash_checks();
-    if settings.at_startup || settings.interval.is_some() {
-        node.check_hashes(settings.interval).await;
-    }
+    node.check_hashes(Some(HASH_CHECK_INTERVAL)).await;
     let _ = done.send(());
 }
 
 fn pending_announcement(node: &Node, view: &View, settings: &Settings) -> Option<Operation> {
-    let limits = settings.history_limits(&view.settings);
-    if limits != view.settings {
-        return Some(Operation::Configure(limits));
-    }
     let name = &settings.cluster.name;
     let urls = &settings.advertise_client_urls;
     let published = view.members.get(&node.id());

@@ -363,7 +363,7 @@ fn tls(flags: &Flags, listen: &[String], warnings: &mut Warnings) -> Result<Peer
         }
         if pair.is_some() {
             let text = "peer URLs are http, so --peer-cert-file and --peer-key-file are not used";
-            warnings.doubt(text.to_owned());
+            warnings.push(text.to_owned());
         }
         return Ok(PeerTls::SelfMade);
     }
@@ -382,6 +382,10 @@ fn tls(flags: &Flags, listen: &[String], warnings: &mut Warnings) -> Result<Peer
         warnings.push("ignoring --peer-auto-tls because --peer-cert-file is set".to_owned());
     }
     match (pair, restriction) {
+        (Some(_), Some(flag)) if trusted_ca.is_none() => refused(format!(
+            "--{flag} would admit peers with a certificate from any of the system's CAs; set \
+             --peer-trusted-ca-file to the CA of the members"
+        )),
         (Some((cert, key)), _) => Ok(PeerTls::Files {
             cert,
             key,

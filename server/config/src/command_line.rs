@@ -10,8 +10,9 @@ use super::{UsageError, hints, table, values};
 /// Unicode dashes that word processors and web pages substitute for hyphens.
 const LONG_DASHES: [char; 4] = ['\u{2010}', '\u{2013}', '\u{2014}', '\u{2212}'];
 
-pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setting>, UsageError> {
-    let mut given: Vec<Setting> = Vec::new();
+/// Returns each setting, or the error in its place.
+pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Vec<Result<Setting, UsageError>> {
+    let mut given: Vec<Result<Setting, UsageError>> = Vec::new();
     let mut args = args.into_iter().peekable();
     while let Some(arg) = args.next() {
         // A quoted empty variable leaves an empty argument, and `--` ends the flags in Go.
@@ -19,26 +20,32 @@ pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Vec<Setti
             continue;
         }
         let Some((name, value)) = split(&arg) else {
-            return Err(unexpected_argument(&arg.to_string_lossy(), given.last()));
+            // After an error, this is probably the value of a mistyped flag.
+            if let Ok(previous) = given.last().map(Result::as_ref).transpose() {
+                let error = unexpected_argument(&arg.to_string_lossy(), previous);
+                given.push(Err(error));
+            }
+            continue;
         };
         let Some(flag) = table::find(&name) else {
-            return Err(unknown_flag(&arg.to_string_lossy(), &name));
+            given.push(Err(unknown_flag(&arg.to_string_lossy(), &name)));
+            continue;
         };
         let value = match value {
-            Some(value) => value.to_owned(),
-            None if flag.is_switch() => OsString::from("true"),
+            Some(value) => Ok(value.to_owned()),
+            None if flag.is_switch() => Ok(OsString::from("true")),
             None => args
                 .next_if(|next| split(next).is_none_or(|(name, _)| table::find(&name).is_none()))
-                .ok_or_else(|| UsageError::new(format!("--{name} needs a value")))?,
+                .ok_or_else(|| UsageError::new(format!("--{name} needs a value"))),
         };
-        given.push(Setting {
+        given.push(value.map(|value| Setting {
             flag,
             value,
             layer: Layer::CommandLine,
             origin: String::new(),
-        });
+        }));
     }
-    Ok(given)
+    given
 }
 
 /// The arguments as text, without the values of flags that hold a secret.

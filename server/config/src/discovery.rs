@@ -139,7 +139,7 @@ fn endpoints(
         urls.extend(member_urls("discovery-endpoints", &url)?);
     }
     if wants_tls && let Some(url) = urls.iter().find(|url| url.starts_with("http:")) {
-        warnings.doubt(format!(
+        warnings.push(format!(
             "the TLS flags for discovery do not apply to {url}; use https in --discovery-endpoints"
         ));
     }

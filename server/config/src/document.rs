@@ -2,9 +2,19 @@
 
 use std::fmt;
 
-use serde::de::{MapAccess, Visitor};
+use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_norway::Value;
+
+/// The size limit for a file.
+pub(super) const BYTES_MAX: u64 = 256 << 10;
+
+/// The most `[` and `{` in YAML. The parser's time grows with the square of their nesting, which is
+/// known only after parsing, since they may be quoted.
+const BRACKETS_MAX: usize = 256;
+
+/// The most keys and values in YAML, with its aliases expanded.
+const VALUES_MAX: usize = 4096;
 
 type Entries = Vec<(String, Node)>;
 
@@ -92,6 +102,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
 /// Parses YAML. Empty documents, such as a trailing `---` leaves, are skipped.
 pub(super) fn parse_yaml(text: &str) -> Result<Node, String> {
     const EMPTY: Node = Node::Scalar(Value::Null);
+    check_size(text)?;
     let mut found = None;
     for document in serde_norway::Deserializer::from_str(text) {
         let node = Node::deserialize(document).map_err(|error| error.to_string())?;
@@ -108,6 +119,80 @@ pub(super) fn parse_yaml(text: &str) -> Result<Node, String> {
         }
     }
     Ok(found.unwrap_or(EMPTY))
+}
+
+/// Refuses YAML that would take long to parse, or much memory. `serde_norway` 0.9 limits how often
+/// aliases are used, but not the size of what they repeat.
+fn check_size(text: &str) -> Result<(), String> {
+    if text.matches(['[', '{']).count() > BRACKETS_MAX {
+        return Err(format!(
+            "more than {BRACKETS_MAX} opening brackets; check that this is a configuration file"
+        ));
+    }
+    let mut size = Size::default();
+    let mut documents = serde_norway::Deserializer::from_str(text);
+    let counted = documents.try_for_each(|document| (&mut size).deserialize(document));
+    counted.map_err(|error| error.to_string())
+}
+
+/// Counts the values of a document without keeping them, and fails at the limits.
+#[derive(Default)]
+struct Size {
+    values: usize,
+    bytes: u64,
+}
+
+impl<'de> DeserializeSeed<'de> for &mut Size {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        self.values += 1;
+        deserializer.deserialize_any(&mut *self)?;
+        if self.values > VALUES_MAX || self.bytes > BYTES_MAX {
+            return Err(de::Error::custom(format_args!(
+                "more than {VALUES_MAX} values or {BYTES_MAX} bytes with aliases expanded; check \
+                 that this is a configuration file"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Implements methods of [`Visitor`] for scalars whose size is fixed.
+macro_rules! accept {
+    ($($method:ident($($value:ty)?)),*) => {
+        $(fn $method<E>(self $(, _: $value)?) -> Result<(), E> {
+            Ok(())
+        })*
+    };
+}
+
+impl<'de> Visitor<'de> for &mut Size {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a value without a tag")
+    }
+
+    accept! { visit_none(), visit_unit(), visit_bool(bool) }
+    accept! { visit_i64(i64), visit_u64(u64), visit_f64(f64) }
+
+    fn visit_str<E>(self, text: &str) -> Result<(), E> {
+        self.bytes += text.len() as u64;
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        while list.next_element_seed(&mut *self)?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        while map.next_key_seed(&mut *self)?.is_some() {
+            map.next_value_seed(&mut *self)?;
+        }
+        Ok(())
+    }
 }
 
 pub(super) fn parse_toml(text: &str) -> Result<Node, String> {

@@ -1,18 +1,18 @@
-//! Recognizes doubtful settings. A release has accepted them, so none is refused. Each gets a
-//! warning with the cause and the fix, on stderr and in `quoratectl doctor`. A doubtful retention
-//! deletes nothing. This module is public only for `quoratectl`, and may change in any release.
+//! Recognizes ambiguous settings: numbers that lack a unit, and paths that were meant as something
+//! else. Each function returns the cause and the fix, for a refusal. This module is public only for
+//! `quoratectl`, and may change in any release.
 
 use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{self, Path, PathBuf};
+use std::path::{self, Path};
 
 use quorate_runtime::is_formatted;
 
 use super::flags::Flags;
 pub use super::hints::closest;
 use super::warnings::Warnings;
-use super::{LogOutput, Settings, hints, values};
+use super::{UsageError, hints, values};
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -25,24 +25,24 @@ const PURGED_DIRECTORY: &str = "var/lib/etcd";
 /// dpkg keeps this script from the installation until the purge, also after `apt remove`.
 const PURGE_SCRIPT: &str = "var/lib/dpkg/info/etcd-server.postrm";
 
-/// The doubt about a retention without a unit that is below a day. Other tools read such a number
-/// as hours, days or snapshots. The caller must delete nothing by age.
+/// The error for a retention without a unit that is below a day. Other tools read such a number as
+/// hours, days or snapshots.
 #[must_use]
 pub fn bare_retention(setting: &str, text: &str) -> Option<String> {
     let number = bare_number(text, DAY_SECONDS)?;
     Some(format!(
-        "{setting}={text} has no unit, and would mean {number} seconds, so nothing is deleted by \
-         age; write {number}d for days, {number}h for hours or {number}s for seconds"
+        "{setting}={text} has no unit, and would mean {number} seconds; write {number}d for days, \
+         {number}h for hours or {number}s for seconds"
     ))
 }
 
-/// The doubt about a path to write to, if it was meant as something other than a local path.
+/// The error for a path to write to, if it was meant as something other than a local path.
 #[must_use]
 pub fn path(setting: &str, path: &Path) -> Option<String> {
     let text = path.to_str()?;
     let cause = hints::quoting_mistake(text, true).or_else(|| {
         let cause = "it is not on another machine; mount that storage and name the mount point, or \
-                     start a local path with ./";
+                     start a local path with ./ or a single /";
         looks_remote(text).then(|| cause.to_owned())
     })?;
     let local = path::absolute(path).ok()?;
@@ -129,107 +129,93 @@ fn bare_number(text: &str, limit: u64) -> Option<u64> {
     text.parse().ok().filter(|it| (1..limit).contains(it))
 }
 
-/// Checks a member's amounts, and replaces those that would delete its history or its log.
-pub(super) fn check_amounts(flags: &mut Flags, warnings: &mut Warnings) {
-    // Ignoring a history flag is not enough: a release may have made it the cluster's limit.
-    if let Some(doubt) = bare_retention("--history-age", flags.text("history-age")) {
-        warnings.doubt(doubt);
-        flags.replace("history-age", Some("3650d"));
-    }
+/// Refuses amounts whose unit is unclear.
+pub(super) fn check_amounts(flags: &Flags, warnings: &mut Warnings) {
+    let mut found = Vec::from_iter(bare_retention("--history-age", flags.text("history-age")));
     for name in [
         "history-bytes",
         "backup-log-bytes",
         "quota-backend-bytes",
         "disk-reserve-bytes",
     ] {
-        let Some(number) = bare_number(flags.text(name), BARE_BYTES_MIN) else {
-            continue;
-        };
-        let effect = match name {
-            "history-bytes" => {
-                flags.replace(name, Some(&format!("{number}GiB")));
-                format!("would mean {number} bytes, so it counts as GiB")
-            }
-            "backup-log-bytes" => {
-                flags.replace(name, None);
-                format!("would mean {number} bytes, so it is ignored")
-            }
-            _ => format!("means {number} bytes"),
-        };
-        warnings.doubt(format!(
-            "--{name}={number} has no unit, and {effect}; write {number}MiB, {number}GiB or \
-             {number}B"
-        ));
+        found.extend(bare_number(flags.text(name), BARE_BYTES_MIN).map(|number| {
+            format!(
+                "--{name}={number} has no unit, and would mean {number} bytes; write {number}MiB, \
+                 {number}GiB or {number}B"
+            )
+        }));
     }
+    // For other flags, zero means no limit.
     for (name, none) in [("history-age", "0s"), ("history-bytes", "0B")] {
-        if flags.text(name) == "0" {
-            warnings.doubt(format!(
-                "--{name}=0 keeps no history, and does not lift the limit; set a high limit, or \
-                 write {none} to keep none"
+        if values::count(flags.text(name)) == Ok(0) {
+            found.push(format!(
+                "--{name}=0 would erase the history, and not lift the limit; set a high limit, or \
+                 write {none} to keep no history"
             ));
         }
     }
     let amount = flags.text("auto-compaction-retention");
-    let is_time = values::count(amount).is_err();
+    let is_time =
+        values::count(amount).is_err() && values::duration(amount).is_ok_and(|it| !it.is_zero());
     if flags.text("auto-compaction-mode") == "revision" && is_time {
-        warnings.doubt(format!(
-            "--auto-compaction-retention={amount} counts revisions, as in etcd; for a time, set \
-             --auto-compaction-mode=periodic"
-        ));
-    }
-}
-
-pub(super) fn check_paths(settings: &Settings, warnings: &mut Warnings) {
-    let mut found = Vec::new();
-    // The default directory comes from `--name`, which may have a colon.
-    if settings.data_dir.extension() != Some("quorate".as_ref()) {
-        found.extend(path("--data-dir", &settings.data_dir));
-    }
-    let (used, swapped) = (&settings.data_dir, settings.data_dir.join("quorate"));
-    if is_formatted(used) && is_formatted(&swapped) {
         found.push(format!(
-            "{used:?} holds two clusters, and the one in {swapped:?} is not served; move away the \
-             files of the one that you do not need"
+            "--auto-compaction-retention={amount} is a time, but --auto-compaction-mode=revision \
+             counts revisions; write a number, or set the mode to periodic"
         ));
     }
-    found.extend((settings.wal_dir.as_ref()).and_then(|it| path("--wal-dir", it)));
-    let logs = settings.logs.outputs.iter().filter_map(|it| match it {
-        LogOutput::File(file) => Some(("--log-outputs", file)),
-        LogOutput::Stderr | LogOutput::Stdout => None,
-    });
-    let audit = settings.audit_log_file.iter();
-    for (flag, file) in logs.chain(audit.map(|file| ("--audit-log-file", file))) {
-        found.extend(path(flag, file).or_else(|| stream_name(flag, file)));
-    }
-    if !settings.proxy.is_wanted {
-        let mut places = vec![settings.data_dir.clone()];
-        // A swap from etcd keeps the data in the subdirectory `quorate` of etcd's directory.
-        for parent in settings
-            .etcd_data
-            .default_dir
-            .iter()
-            .chain([&settings.data_dir])
-        {
-            places.extend(Some(parent.join("quorate")).filter(|it| it.is_dir()));
+    let errors = found.into_iter().map(UsageError::new);
+    (warnings.refusals.errors).extend(errors.map(|it| flags.origins().name(it)));
+}
+
+/// Refuses paths to write to that were meant as another machine, or as a stream.
+pub(super) fn check_paths(flags: &Flags, warnings: &mut Warnings) {
+    for setting in flags.given() {
+        let (name, value) = (setting.flag.name, setting.value.to_string_lossy());
+        let (paths, is_log) = match name {
+            "data-dir" | "wal-dir" => (vec![&*value], false),
+            "audit-log-file" => (vec![&*value], true),
+            "log-outputs" | "log-output" => {
+                let is_stream = |it: &str| matches!(it, "default" | "stderr" | "stdout");
+                let items = values::items(&value);
+                let files = items.filter(|it| !is_stream(it) && !it.contains("://"));
+                (files.collect(), true)
+            }
+            _ => continue,
+        };
+        // The validation of every value reports this mistake.
+        if hints::quoting_mistake(&value, setting.flag.is_path()).is_some() {
+            continue;
         }
-        // Without the flag, the log stays wherever the link `wal` points.
-        let linked = |place: &PathBuf| place.join("wal").canonicalize().ok();
-        let log = settings.wal_dir.clone();
-        places.extend(log.or_else(|| places.iter().find_map(linked)));
-        found.extend(places.iter().find_map(|it| purged_with_etcd(it)));
-    }
-    for doubt in found {
-        warnings.doubt(doubt);
+        let flag = format!("--{name}");
+        for text in paths {
+            let as_stream = || stream_name(&flag, text).filter(|_| is_log);
+            if let Some(error) = path(&flag, text.as_ref()).or_else(as_stream) {
+                warnings.refuse(setting.flag, flags.origins().name(UsageError::new(error)).0);
+            }
+        }
     }
 }
 
-fn stream_name(flag: &str, file: &Path) -> Option<String> {
+/// Refuses a data directory that also has the cluster that a swap from etcd has created.
+pub(super) fn check_one_cluster(data_dir: &Path, warnings: &mut Warnings) {
+    let swapped = data_dir.join("quorate");
+    if is_formatted(data_dir) && is_formatted(&swapped) {
+        warnings.refuse_input(UsageError::new(format!(
+            "{data_dir:?} holds two clusters, its own and one in {swapped:?}; move {swapped:?} out \
+             of it, and set --data-dir to the one that you want to serve"
+        )));
+    }
+}
+
+fn stream_name(flag: &str, name: &str) -> Option<String> {
     const NAMES: &str = "- stdout stderr default journal journald systemd syslog console json none \
                          off on true false";
-    let name = file.to_str()?;
     let is_listed = NAMES.split(' ').any(|it| it.eq_ignore_ascii_case(name));
     is_listed.then(|| {
-        format!("{flag}={name} writes a file of that name in the working directory; give a path")
+        format!(
+            "{flag}={name} would write a file of that name in the working directory; give a path, \
+             such as ./{name} or /dev/stderr"
+        )
     })
 }
 

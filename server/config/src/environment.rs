@@ -2,84 +2,137 @@
 
 use std::ffi::{OsStr, OsString};
 
+use super::file::SECURITY_KEYWORDS;
 use super::flags::{Layer, Setting};
-use super::table::Flag;
+use super::table::{Flag, State};
 use super::warnings::Warnings;
 use super::{UsageError, hints, table, values};
 
-const UNKNOWN: &str = "ignoring unknown environment variables";
+/// With either of these, Bitnami's image enables authentication.
+const ROOT_PASSWORDS: [&str; 2] = ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"];
 
-/// Warns of variables that name no flag, and fails if one misspells a flag that restricts access.
-pub(super) fn read(
-    environment: impl IntoIterator<Item = (OsString, OsString)>,
-    warnings: &mut Warnings,
-) -> Result<Vec<Setting>, UsageError> {
-    let (mut given, mut unknown, mut doubts) = (Vec::new(), Vec::new(), Vec::new());
-    for (variable, value) in environment {
-        let Some((variable, layer, name)) = variable.to_str().and_then(name) else {
-            continue;
-        };
-        if let Some(flag) = table::find(&name) {
-            // Container images use ETCD_VERSION for their own version. Empty means unset.
-            if !matches!(flag.current_name(), "version" | "help" | "dry-run") && !value.is_empty() {
-                given.push(Setting {
-                    flag,
-                    value,
-                    layer,
-                    origin: format!("{variable} is set"),
-                });
+/// Returns the settings. Refuses variables that are mistakes, and warns of other unknown ones.
+pub(super) fn read(environment: &[(OsString, OsString)], warnings: &mut Warnings) -> Vec<Setting> {
+    let (mut given, mut unknown) = (Vec::new(), Vec::new());
+    // An empty variable counts as unset.
+    let mut set = Vec::from_iter(environment.iter().filter(|(_, value)| !value.is_empty()));
+    set.sort_by_key(|(variable, _)| variable);
+    for (variable, value) in set {
+        let variable = &*variable.to_string_lossy();
+        let Some((layer, name)) = name(variable) else {
+            if let Some(flag) = behind_misspelled_prefix(variable) {
+                refuse(variable, Layer::Quorate, flag, warnings);
             }
             continue;
-        }
-        let misspelled = hints::misspelled(&name);
-        let meant = misspelled.or_else(|| embedded_restriction(&name));
-        let meant = meant.or_else(|| hints::near(&name));
-        let Some(flag) = meant.or_else(|| with_other_ending(&name)) else {
-            unknown.push(variable.to_owned());
-            continue;
         };
-        let meant = layer.spell(flag);
-        let entry = format!("{variable} (not {meant}?)");
-        // Bitnami's image passes `ETCD_CONF_FILE` to its own script.
-        let is_harmless = flag.accepts_anything() || name == "conf-file";
-        if is_off(&value) && flag.default != "true" || is_harmless {
-            unknown.push(entry);
-        } else if !table::restricts(flag) {
-            doubts.push(format!("{UNKNOWN}: {entry}"));
-        } else if misspelled.is_some() {
-            return Err(UsageError::new(format!(
-                "unknown environment variable {variable}: did you mean {meant}?"
-            )));
-        } else {
-            doubts.push(format!(
-                "ignoring {variable}, as etcd does: it names no flag and restricts nothing. \
-                 Unless a script reads it, set {meant} instead"
-            ));
+        match table::find(&name) {
+            Some(flag) if flag.name == "dry-run" => {
+                let text = format!("{variable} has no effect; unset it, and pass --dry-run");
+                warnings.refusals.errors.push(UsageError::new(text));
+            }
+            // Container images use ETCD_VERSION for their own version.
+            Some(flag) if matches!(flag.current_name(), "version" | "help") => {}
+            Some(flag) => given.push(Setting {
+                flag,
+                value: value.clone(),
+                layer,
+                origin: format!("{variable} is set"),
+            }),
+            None if ROOT_PASSWORDS.contains(&variable) || is_of_service(&name, value) => {}
+            None => unknown.extend(check_unknown(variable, layer, &name, value, warnings)),
         }
     }
-    doubts.sort();
-    for doubt in doubts {
-        warnings.doubt(doubt);
-    }
-    unknown.sort();
     if !unknown.is_empty() {
         let unknown = unknown.join(" ");
-        warnings.push(format!("{UNKNOWN}: {unknown}"));
+        warnings.push(format!("ignoring unknown environment variables: {unknown}"));
     }
-    Ok(given)
+    given
 }
 
-fn name(variable: &str) -> Option<(&str, Layer, String)> {
+/// The variable that asks for authentication, if one is set.
+pub(super) fn root_password(environment: &[(OsString, OsString)]) -> Option<&'static str> {
+    let is_set = |name: &&str| (environment.iter()).any(|it| it.0 == **name && !it.1.is_empty());
+    ROOT_PASSWORDS.into_iter().find(is_set)
+}
+
+/// Refuses a variable that was meant as a setting, or else returns its entry for the warning.
+/// Images and installers have many `ETCD_*` variables of their own, so one of those is refused only
+/// if it misspells a restriction of access.
+fn check_unknown(
+    variable: &str,
+    layer: Layer,
+    name: &str,
+    value: &OsStr,
+    warnings: &mut Warnings,
+) -> Option<String> {
+    let meant = hints::misspelled(name).or_else(|| embedded(name));
+    let meant = meant.or_else(|| hints::near(name).or_else(|| with_other_ending(name)));
+    let is_refused = |flag: &Flag| match layer {
+        // Bitnami's image passes `ETCD_CONF_FILE` to its own script.
+        Layer::Etcd if name == "conf-file" || hints::misspelled(name).is_none() => false,
+        Layer::Etcd if is_off(value) => flag.default == "true",
+        Layer::Etcd => table::restricts(flag),
+        Layer::Default | Layer::File | Layer::Quorate | Layer::CommandLine => true,
+    };
+    match meant {
+        Some(flag) if is_refused(flag) => refuse(variable, layer, flag, warnings),
+        Some(flag) => return Some(format!("{variable} (not {}?)", layer.spell(flag))),
+        None if layer == Layer::Default || layer == Layer::Quorate && resembles_setting(name) => {
+            warnings.refuse_input(UsageError::new(format!(
+                "unknown environment variable {variable}: unset it, or see quorate --help for the \
+                 name of the flag"
+            )));
+        }
+        None => return Some(variable.to_owned()),
+    }
+    None
+}
+
+fn refuse(variable: &str, layer: Layer, meant: &Flag, warnings: &mut Warnings) {
+    let spelled = layer.spell(meant);
+    let text = format!("unknown environment variable {variable}: did you mean {spelled}?");
+    warnings.refuse(meant, text);
+}
+
+/// Whether Kubernetes sets this variable for a Service, as it does `QUORATE_SERVICE_HOST` and
+/// `QUORATE_CLIENT_PORT_2379_TCP_ADDR`.
+fn is_of_service(name: &str, value: &OsStr) -> bool {
+    let words = Vec::from_iter(name.split('-'));
+    let is_address = words.last() == Some(&"port") && value.to_string_lossy().contains("://");
+    is_address
+        || words.windows(2).any(|pair| match pair {
+            ["service", "host" | "port"] => true,
+            ["port", number] => number.parse::<u16>().is_ok(),
+            _ => false,
+        })
+}
+
+/// Whether `name` starts as a flag does, or concerns access. Others, such as `QUORATE_IMAGE` and
+/// the `QUORATE_LOCK_KEY` of `quoratectl lock`, are for scripts.
+fn resembles_setting(name: &str) -> bool {
+    let first = name.split('-').next();
+    let mut flags = table::all().filter(|flag| flag.state != State::Ignored);
+    let concerns_access = |word| SECURITY_KEYWORDS.contains(&word) || word == "password";
+    flags.any(|flag| flag.name.split('-').next() == first) || name.split('-').any(concerns_access)
+}
+
+/// The flag of a variable like `QOURATE_NAME`.
+fn behind_misspelled_prefix(variable: &str) -> Option<&'static Flag> {
+    let name = variable.to_ascii_lowercase().replace('_', "-");
+    let (prefix, name) = name.split_once('-')?;
+    hints::closest(prefix, ["quorate"].into_iter()).and_then(|_| table::find(name))
+}
+
+fn name(variable: &str) -> Option<(Layer, String)> {
     let mut layers = [Layer::Default, Layer::Quorate, Layer::Etcd].into_iter();
     let (layer, name) = layers.find_map(|it| Some((it, variable.strip_prefix(it.prefix())?)))?;
-    Some((variable, layer, name.to_ascii_lowercase().replace('_', "-")))
+    Some((layer, name.to_ascii_lowercase().replace('_', "-")))
 }
 
-/// The longest security flag within `name`. Images pass such variables to their own scripts, as in
-/// `ETCD_CFG_TRUSTED_CA_FILE`.
-fn embedded_restriction(name: &str) -> Option<&'static Flag> {
+/// The longest flag of several words within `name`, as in `ETCD_CFG_TRUSTED_CA_FILE`.
+fn embedded(name: &str) -> Option<&'static Flag> {
     let words = format!("-{name}-");
-    let flags = table::all().filter(|flag| table::restricts(flag));
+    let flags = table::all().filter(|flag| flag.name.contains('-'));
     let embedded = flags.filter(|flag| words.contains(&format!("-{}-", flag.name)));
     embedded.max_by_key(|flag| flag.name.len())
 }
@@ -94,5 +147,5 @@ fn with_other_ending(name: &str) -> Option<&'static Flag> {
 }
 
 fn is_off(value: &OsStr) -> bool {
-    value.is_empty() || values::boolean(&value.to_string_lossy()) == Ok(false)
+    values::boolean(&value.to_string_lossy()) == Ok(false)
 }

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt::Display;
+use std::io;
 use std::path::Path;
-use std::{fs, io};
+
+use quorate_util::files::read_limited;
 
 use super::document::{self, Node};
 use super::flags::{Layer, Setting};
-use super::table::{self, Flag};
+use super::table::{self, Flag, State};
 use super::warnings::Warnings;
 use super::{UsageError, hints};
 
@@ -58,15 +60,11 @@ const DISCOVERY_KEYS: [(&str, &str); 13] = [
 ];
 
 /// An unknown key with one of these words may be meant to restrict access.
-const SECURITY_KEYWORDS: [&str; 8] = [
+pub(super) const SECURITY_KEYWORDS: [&str; 8] = [
     "allowed", "auth", "ca", "cert", "cipher", "cors", "crl", "tls",
 ];
 
-pub(super) fn read(path: &Path, warnings: &mut Warnings) -> Result<Vec<Setting>, UsageError> {
-    read_each(path, warnings)?.into_iter().collect()
-}
-
-/// Like [`read`], with an error for each invalid setting.
+/// Returns each setting, or the error in its place. Fails if the file cannot be read or parsed.
 pub(super) fn read_each(
     path: &Path,
     warnings: &mut Warnings,
@@ -78,7 +76,7 @@ pub(super) fn read_each(
 
 /// The text of a configuration file, in any encoding that a member reads.
 pub fn read_text(path: &Path) -> io::Result<String> {
-    document::decode(&fs::read(path)?).map_err(io::Error::other)
+    document::decode(&read_limited(path, document::BYTES_MAX)?).map_err(io::Error::other)
 }
 
 /// The values that a member takes from this YAML text, by the flag's name. Paths stay as they are
@@ -221,25 +219,23 @@ impl File<'_> {
             .iter()
             .find_map(|prefix| table::find(&format!("{prefix}{unprefixed}")));
         let Some(flag) = flag.filter(|flag| can_be_in_a_file(flag)) else {
-            let near = hints::near(&format!("{}{unprefixed}", prefixes[0]));
-            let near = near.filter(|flag| can_be_in_a_file(flag));
-            let is_on_by_default = near.is_some_and(|flag| flag.default == "true");
+            let name = format!("{}{unprefixed}", prefixes[0]);
+            let near = hints::near(&name).filter(|flag| can_be_in_a_file(flag));
+            // `enable_v2_api: false` would leave the API on.
+            let is_misspelled = near.is_some_and(|flag| {
+                let is_meant = flag.default == "true" || hints::misspelled(&name).is_some();
+                is_meant && flag.state != State::Ignored && text.as_deref() != Some("")
+            });
             let near = near.and_then(|flag| flag.name.strip_prefix(prefixes[0]));
             let hint = near.map_or_else(String::new, |key| format!(": did you mean {key}?"));
             // Experimental flags differ between etcd versions, which ignore unknown ones.
             let is_experiment = key.starts_with("experimental-")
                 && section.is_none()
                 && !key.split('-').any(|word| SECURITY_KEYWORDS.contains(&word));
-            if !is_off && !is_experiment {
+            if is_misspelled || !is_off && !is_experiment {
                 return Err(self.error(format_args!("unknown key {key_label}{hint}")));
             }
-            let warning = self.error(format_args!("ignoring unknown key {key_label}{hint}"));
-            // A misspelled `enable-v2: false` leaves the API on.
-            if is_on_by_default {
-                self.warnings.doubt(warning.to_string());
-            } else {
-                self.warnings.push(warning.to_string());
-            }
+            self.warn(format_args!("ignoring unknown key {key_label}{hint}"));
             return Ok(None);
         };
         let Some(text) = text else {

@@ -9,7 +9,7 @@ use super::UsageError;
 use super::table::{self, Flag, State};
 use super::{hints, values};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Setting {
     pub flag: &'static Flag,
     pub value: OsString,
@@ -23,7 +23,12 @@ impl Setting {
         self.layer.spell(self.flag)
     }
 
-    fn masked_value(&self) -> &OsStr {
+    /// Whether this is an `ETCD_*` variable for a flag that etcd has.
+    pub(super) fn is_etcds_variable(&self) -> bool {
+        self.layer == Layer::Etcd && self.flag.state != State::Own
+    }
+
+    pub(super) fn masked_value(&self) -> &OsStr {
         if self.flag.is_secret() {
             OsStr::new("***")
         } else {
@@ -79,7 +84,7 @@ const CLEARABLE: [&str; 5] = [
 
 /// The values of all flags. The accessors panic on a name that is not in the flag table, which
 /// would break every start.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Flags {
     /// The setting in effect for each flag that is set, by the flag's current name.
     current: BTreeMap<&'static str, Setting>,
@@ -88,8 +93,9 @@ pub(super) struct Flags {
 }
 
 impl Flags {
-    /// Adds one value. Within a layer the last one counts, but an alias is an error. An empty one
-    /// counts as not given, except for boolean, refused and `CLEARABLE` flags.
+    /// Adds one value. Within a layer the last one counts, but an alias is an error, and so are two
+    /// keys of a file that disagree. An empty value counts as not given, except for boolean, refused
+    /// and `CLEARABLE` flags.
     pub(super) fn add(&mut self, setting: Setting) -> Result<(), UsageError> {
         let (flag, name) = (setting.flag, setting.flag.current_name());
         let clears = CLEARABLE.contains(&name) || flag.state == State::Refused;
@@ -108,10 +114,16 @@ impl Flags {
         }
         match self.current.insert(name, setting) {
             Some(other) if other.layer < layer => self.overridden.push(other),
-            Some(other) if other.flag.name != flag.name && !flag.accepts_anything() => {
+            Some(other) if other.flag.name != flag.name => {
                 return Err(UsageError::new(format!(
                     "--{} and --{} are aliases; use only --{name}",
                     other.flag.name, flag.name
+                )));
+            }
+            Some(other) if layer == Layer::File && other.value != self.current[name].value => {
+                return Err(UsageError::new(format!(
+                    "{}, and {} with another value; remove one",
+                    other.origin, self.current[name].origin
                 )));
             }
             Some(_) | None => {}
@@ -119,10 +131,34 @@ impl Flags {
         Ok(())
     }
 
-    pub(super) fn replace(&mut self, name: &'static str, value: Option<&str>) {
-        if let Some((mut setting, value)) = self.current.remove(name).zip(value) {
-            setting.value = value.into();
-            self.current.insert(name, setting);
+    pub(super) fn remove(&mut self, name: &str) {
+        self.current.remove(name);
+    }
+
+    /// The settings in effect.
+    pub(super) fn given(&self) -> impl Iterator<Item = &Setting> {
+        self.current.values()
+    }
+
+    /// The setting in effect for a flag.
+    pub(super) fn setting(&self, name: &str) -> Option<&Setting> {
+        self.current.get(name)
+    }
+
+    /// A copy in which `setting` is in effect, whatever its layer.
+    pub(super) fn with(&self, setting: &Setting) -> Self {
+        let mut copy = self.clone();
+        (copy.current).insert(setting.flag.current_name(), setting.clone());
+        copy
+    }
+
+    /// The settings of the configuration file alone.
+    pub(super) fn of_file(&self) -> Self {
+        let all = self.overridden.iter().chain(self.given());
+        let in_file = all.filter(|it| it.layer == Layer::File);
+        Self {
+            current: (in_file.map(|it| (it.flag.current_name(), it.clone()))).collect(),
+            ..Self::default()
         }
     }
 
@@ -153,30 +189,10 @@ impl Flags {
         }
     }
 
-    /// Warnings about empty flags, and about overrides of the file, whose value etcd would use.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        for (name, used) in &self.current {
-            let Some(in_file) = self.in_layer(name, Layer::File) else {
-                continue;
-            };
-            if in_file.value == used.value || used.flag.state == State::Ignored {
-                continue;
-            }
-            let source = used.source();
-            warnings.push(format!(
-                "{source}={:?} overrides the configuration file ({}: {:?}); etcd would use the \
-                 file's value",
-                used.masked_value(),
-                in_file.origin,
-                in_file.masked_value()
-            ));
-        }
-        if !self.empty.is_empty() {
-            let names: Vec<_> = self.empty.iter().copied().collect();
-            warnings.push(format!("ignoring empty flags: --{}", names.join(" --")));
-        }
-        warnings
+    /// The warning about empty flags.
+    pub(super) fn warning(&self) -> Option<String> {
+        let names = Vec::from_iter(self.empty.iter().copied()).join(" --");
+        (!names.is_empty()).then(|| format!("ignoring empty flags: --{names}"))
     }
 
     /// Validates each value on its own, once all are added, and gives each `HOST:PORT` alias its
@@ -196,7 +212,6 @@ impl Flags {
             match given.flag.state {
                 State::Ignored => ignored_flags.push(given.flag.name),
                 State::Refused => check_refused(given)?,
-                State::Supported | State::Renamed(_) if given.flag.accepts_anything() => {}
                 State::Supported | State::Own | State::Renamed(_) => check_value(name, given)?,
                 State::Address(_) => {
                     check_value(name, given)?;
@@ -211,13 +226,6 @@ impl Flags {
             }
         }
         Ok(ignored_flags)
-    }
-
-    /// Validates a flag that [`Self::validate`] has let pass with any value.
-    pub(super) fn validate_one(&self, name: &str) -> Result<(), UsageError> {
-        self.current
-            .get(name)
-            .map_or(Ok(()), |given| check_value(name, given))
     }
 
     pub(super) fn is_given(&self, name: &str) -> bool {
@@ -381,11 +389,7 @@ pub(super) struct Origins(BTreeMap<&'static str, String>);
 
 impl Origins {
     pub(super) fn name(&self, error: UsageError) -> UsageError {
-        let words = error
-            .0
-            .split(|c: char| c != '-' && !c.is_ascii_alphanumeric());
-        let flags = words.filter_map(|word| word.strip_prefix("--"));
-        let found: BTreeSet<_> = flags.filter_map(|flag| self.0.get(flag)).collect();
+        let found = BTreeSet::from_iter(error.flags().filter_map(|it| self.0.get(it.name)));
         if found.is_empty() {
             return error;
         }

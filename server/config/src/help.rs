@@ -58,8 +58,8 @@ Usage: quorate [--flag value | --flag=value]...
 
 Without flags, runs a single member on 127.0.0.1:2379 with its data in default.quorate. Any flag
 can also be set as QUORATE_FLAG_NAME or ETCD_FLAG_NAME, or in --config-file. The command line
-overrides the environment, which overrides the file. Flags marked * are specific to quorate; the
-others are etcd's. Defaults are in brackets.
+overrides the environment, and neither may contradict the file. Flags marked * are specific to
+quorate; the others are etcd's. Defaults are in brackets.
 ";
 
 pub(super) fn help() -> String {

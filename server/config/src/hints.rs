@@ -9,14 +9,17 @@ pub(super) fn near(name: &str) -> Option<&'static Flag> {
 
 /// The one of `known` that the unknown `name` most likely means.
 pub fn closest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let closest = known.min_by_key(|it| edit_distance(name, it))?;
     // Allow one edit per four letters. More than that is probably a different word.
-    (edit_distance(name, closest) * 4 <= name.len()).then_some(closest)
+    let edits_max = name.len() / 4;
+    // Comparing the lengths first keeps a very long name cheap.
+    let similar = known.filter(|it| it.len().abs_diff(name.len()) <= edits_max);
+    let closest = similar.min_by_key(|it| edit_distance(name, it))?;
+    (edit_distance(name, closest) <= edits_max).then_some(closest)
 }
 
 /// Like [`near`], but only for a typo of one or two letters, which cannot be another word.
 pub(super) fn misspelled(name: &str) -> Option<&'static Flag> {
-    near(name).filter(|flag| edit_distance(name, flag.name) <= 2)
+    near(name).filter(|flag| edit_distance(&name.replace('_', "-"), flag.name) <= 2)
 }
 
 pub(super) fn quoting_mistake(value: &str, is_path: bool) -> Option<String> {

@@ -3,10 +3,11 @@
 //! This uses the cryptography of the TLS provider, because JWT crates would add a second provider,
 //! and lack ES512.
 
+use std::fmt;
 use std::panic::AssertUnwindSafe;
-use std::{fmt, fs};
 
 use quorate_runtime::tls::{PemFile, provider};
+use quorate_util::files::read_limited;
 use ring::{digest, hmac};
 use rustls::SignatureScheme as Scheme;
 use rustls::pki_types::{SignatureVerificationAlgorithm, alg_id};
@@ -212,7 +213,7 @@ impl fmt::Debug for JwtKey {
 }
 
 fn read(path: &str) -> Result<Vec<u8>, String> {
-    match fs::read(path) {
+    match read_limited(path.as_ref(), PemFile::BYTES_MAX) {
         Ok(bytes) if bytes.is_empty() => Err(format!("{path} is empty")),
         result => result.map_err(|error| format!("cannot read {path}: {error}")),
     }

@@ -1,9 +1,10 @@
 //! Parses and validates the configuration: etcd's flags and quorate's own.
 //!
-//! `table` lists every flag. Values come from the command line, the environment and a file, in that
-//! order of precedence. `flags` merges them and validates each one; `settings` and `cluster`
-//! validate combinations. The server and quoratectl also share [`logging`], [`systemd`] and the SRV
-//! lookups of [`dns`].
+//! `table` lists every flag. Values come from the command line, the environment and a file. `flags`
+//! merges them and validates each one; `settings` and `cluster` validate combinations, and
+//! `exposure` what may be set beside a file. A setting that is misspelled, ambiguous, or would be
+//! ignored although it restricts access, is refused. The server and quoratectl also share
+//! [`logging`], [`systemd`] and the SRV lookups of [`dns`].
 //!
 //! This crate is internal to quorate. Only the items that `quorate` re-exports are stable.
 
@@ -23,9 +24,9 @@ mod exposure;
 mod file;
 mod flags;
 pub mod gateway;
-mod hash_check;
 mod help;
 mod hints;
+mod history_age;
 mod jwt_key;
 pub mod logging;
 mod logs;
@@ -56,7 +57,6 @@ pub use compat::{Extended, Options};
 pub use data_dir::{Bypassed, holds_etcd_data, holds_member};
 pub use discovery::DiscoveryOptions;
 pub use file::{read_text, yaml_settings};
-pub use hash_check::HashCheckOptions;
 pub use help::{ETCD_3_5_VERSION, ETCD_VERSION, EtcdVersion, Program};
 pub use jwt_key::JwtKey;
 pub use logs::{LogOptions, LogOutput, Rotation};
@@ -68,9 +68,11 @@ pub use tls::ClientTls;
 pub use trace::TraceOptions;
 pub use urls::Listen;
 pub use v3::{Http2Options, V3Options};
+pub use warnings::Refusals;
 
 use flags::{Flags, Setting};
 use sources::Sources;
+use table::Flag;
 use warnings::Warnings;
 
 /// What the command line asks for.
@@ -84,7 +86,7 @@ pub enum Invocation {
     Print(String),
 }
 
-/// A configuration error, as a one-line message.
+/// A configuration error. Its message has one line for each refused setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct UsageError(String);
@@ -94,10 +96,17 @@ impl UsageError {
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into().replace(char::is_control, " "))
     }
+
+    /// The flags that the message names, in its order.
+    fn flags(&self) -> impl Iterator<Item = &'static Flag> {
+        let words = (self.0).split(|c: char| c != '-' && !c.is_ascii_alphanumeric());
+        words.filter_map(|word| table::find(word.strip_prefix("--")?))
+    }
 }
 
 /// Parses the arguments after the program's name, the environment, and any configuration file that
-/// they name. Fails if a flag is unknown, unsupported or invalid.
+/// they name. Fails with every setting that is unknown, unsupported or invalid. With `--dry-run`,
+/// the options carry those errors instead, for the dry run to report.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -116,7 +125,6 @@ pub fn parse_as(
         arguments: args.into_iter().collect(),
         environment: environment.into_iter().collect(),
     };
-    let environment = sources.environment.clone();
     let mut args = sources.arguments.iter().cloned().peekable();
     if args.next_if(|first| first == "gateway").is_some() {
         return Ok(match gateway::parse(args)? {
@@ -124,65 +132,111 @@ pub fn parse_as(
             gateway::Invocation::Print(text) => Invocation::Print(text),
         });
     }
-    let (from_command_line, mut warnings) = (command_line::read(args)?, Warnings::default());
-    match from_command_line
-        .iter()
-        .map(|given| given.flag.current_name())
-        .find(|name| matches!(*name, "help" | "version"))
-    {
-        Some("help") => return Ok(Invocation::Print(help::help())),
-        Some(_) => {
-            let variables = environment::read(environment, &mut warnings).unwrap_or_default();
-            let given = variables.into_iter().chain(from_command_line);
-            return Ok(Invocation::Print(help::version(program, given)));
-        }
-        None => {}
+    let (mut warnings, mut about_variables) = (Warnings::default(), Warnings::default());
+    let from_command_line = keep_valid(command_line::read(args), &mut warnings);
+    let mut given = environment::read(&sources.environment, &mut about_variables);
+    let mut names = from_command_line.iter().map(|it| it.flag.current_name());
+    let request = names.find(|name| matches!(*name, "help" | "version"));
+    given.extend(from_command_line);
+    if let Some(request) = request {
+        warnings.refusals.check()?;
+        return Ok(Invocation::Print(match request {
+            "help" => help::help(),
+            _ => help::version(program, given.into_iter()),
+        }));
     }
-    let variables = environment::read(environment, &mut warnings)?;
-    let (mut flags, given) = (
-        Flags::default(),
-        variables.into_iter().chain(from_command_line),
-    );
-    let settings = collect(&mut flags, given, &mut warnings)
-        .and_then(|()| Settings::check(&flags, &mut warnings));
-    let mut settings = settings.map_err(|error| flags.origins().name(error))?;
+    let (flags, for_etcd) = collect(given, &mut warnings);
+    exposure::check(&flags, &mut warnings);
+    doubts::check_amounts(&flags, &mut warnings);
+    doubts::check_paths(&flags, &mut warnings);
+    let mut settings = check_all(flags.clone(), &mut warnings)?;
+    exposure::check_ignored(&for_etcd, &flags, &settings.data_dir, &mut warnings);
+    doubts::check_one_cluster(&settings.data_dir, &mut warnings);
     if let Some(trace) = &mut settings.trace {
         trace.variables = otel::OtelVariables::read(&sources.environment, &mut warnings);
     }
-    doubts::check_paths(&settings, &mut warnings);
-    (settings.warnings, settings.doubts) = (warnings.all, warnings.doubts);
+    warnings.append(about_variables);
+    settings.is_dry_run = flags.is_on("dry-run");
+    if !settings.is_dry_run {
+        warnings.refusals.check()?;
+    }
+    (settings.warnings, settings.refusals) = (warnings.all, warnings.refusals);
+    settings.root_password_variable = environment::root_password(&sources.environment);
     let is_pipe = flags.path("config-file").is_some_and(|it| !it.is_file());
     settings.sources = (!is_pipe).then_some(sources);
     Ok(Invocation::Serve(Box::new(settings.into())))
 }
 
-fn collect(
-    flags: &mut Flags,
-    given: impl Iterator<Item = Setting>,
-    warnings: &mut Warnings,
-) -> Result<(), UsageError> {
-    // The warnings about variables follow those about flags.
-    let about_variables = std::mem::take(&mut warnings.all);
-    for given in given {
-        flags.add(spelling::normalize(given, warnings))?;
+fn keep_valid(read: Vec<Result<Setting, UsageError>>, warnings: &mut Warnings) -> Vec<Setting> {
+    let each = read.into_iter();
+    let valid = each.filter_map(|it| it.map_err(|error| warnings.refuse_input(error)).ok());
+    valid.collect()
+}
+
+/// Merges the settings with those of their configuration file. Also returns etcd's variables, if
+/// there is such a file, because they are then ignored.
+fn collect(mut given: Vec<Setting>, warnings: &mut Warnings) -> (Flags, Vec<Setting>) {
+    let names_file = |it: &&Setting| it.flag.name == "config-file" && !it.value.is_empty();
+    let file = given.iter().filter(names_file).max_by_key(|it| it.layer);
+    let has_file = file.is_some();
+    if let Some(file) = file {
+        let read = file::read_each(file.value.as_ref(), warnings);
+        let read = read.unwrap_or_else(|error| vec![Err(error)]);
+        given.extend(keep_valid(read, warnings));
     }
-    if let Some(path) = flags.path("config-file") {
-        for given in file::read(&path, warnings)? {
-            flags.add(spelling::normalize(given, warnings))?;
+    let (mut flags, mut for_etcd) = (Flags::default(), Vec::new());
+    for setting in given {
+        let setting = spelling::normalize(setting, warnings);
+        let flag = setting.flag;
+        if has_file && setting.is_etcds_variable() && flag.name != "config-file" {
+            for_etcd.push(setting);
+        } else if let Err(error) = flags.add(setting) {
+            warnings.refuse(flag, error.0);
         }
     }
-    warnings.all.extend(flags.warnings());
+    warnings.all.extend(flags.warning());
+    (flags, for_etcd)
+}
+
+/// Finds every error, although each check ends at its first: removes the flag that an error names,
+/// and checks again. Returns the settings of the remaining flags.
+fn check_all(mut flags: Flags, warnings: &mut Warnings) -> Result<Settings, UsageError> {
+    let mut removed = Vec::new();
+    loop {
+        let mut found = Warnings::default();
+        let error = match check(flags.clone(), &mut found) {
+            Ok(settings) => {
+                warnings.append(found);
+                return Ok(settings);
+            }
+            Err(error) if flags.given().next().is_none() => return Err(error),
+            Err(error) => flags.origins().name(error),
+        };
+        let Some(flag) = error.flags().find(|it| flags.is_given(it.name)) else {
+            warnings.refuse_input(error);
+            flags = Flags::default();
+            continue;
+        };
+        // An error that names a removed flag only follows from its removal.
+        if error.flags().any(|it| removed.contains(&it.name)) {
+            warnings.refusals.hides_decision |= table::decides_start(flag);
+        } else {
+            warnings.refuse(flag, error.0);
+        }
+        flags.remove(flag.name);
+        removed.push(flag.name);
+    }
+}
+
+fn check(mut flags: Flags, warnings: &mut Warnings) -> Result<Settings, UsageError> {
     let ignored_flags = flags.validate()?;
-    exposure::check(flags)?;
     if !ignored_flags.is_empty() {
         let ignored_flags = ignored_flags.join(" --");
         warnings.push(format!(
             "ignoring flags that have no effect in quorate: --{ignored_flags}"
         ));
     }
-    warnings.all.extend(about_variables);
-    doubts::check_amounts(flags, warnings);
-    Ok(())
+    Settings::check(&flags, warnings)
 }
 
 #[cfg(test)]

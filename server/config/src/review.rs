@@ -29,10 +29,8 @@ impl Review {
         // A negative number is a value.
         let is_value = |it: &String| !it.starts_with('-') || it.parse::<i64>().is_ok();
         for flag in arguments.chunk_by(|_, next| is_value(next)) {
-            match command_line::read(flag.iter().map(OsString::from)) {
-                Ok(settings) => settings.into_iter().for_each(|it| self.add(Ok(it))),
-                Err(error) => self.add(Err(error)),
-            }
+            let settings = command_line::read(flag.iter().map(OsString::from));
+            settings.into_iter().for_each(|it| self.add(it));
         }
     }
 

@@ -16,10 +16,10 @@ use super::flags::Flags;
 use super::proxy::ProxyOptions;
 use super::sources::Sources;
 use super::tls::ClientTls;
-use super::urls::{Listen, client_urls, listens, unreachable};
+use super::urls::{Listen, client_urls, http_listens, listens, unreachable};
 use super::v3::{Http2Options, V3Options};
-use super::warnings::Warnings;
-use super::{HashCheckOptions, LogOptions, TraceOptions, UsageError, memory, shared, tls, values};
+use super::warnings::{Refusals, Warnings};
+use super::{LogOptions, TraceOptions, UsageError, history_age, memory, shared, tls, values};
 
 /// The size limit for a request body. An event can hold two values of this size, and the frame
 /// limits for peers and snapshots allow for that.
@@ -72,7 +72,7 @@ pub struct Settings {
     /// The largest value, in bytes.
     pub value_bytes_max: usize,
     /// How long events stay in history. This and the next two limits are cluster-wide, and `None`
-    /// keeps the cluster's current value.
+    /// keeps a value that another member has set.
     pub history_age: Option<Duration>,
     /// How many bytes of history are kept.
     pub history_bytes: Option<u64>,
@@ -140,6 +140,8 @@ pub struct Settings {
     pub client_memory_bytes: usize,
     /// Whether the v2 API is served.
     pub enable_v2: bool,
+    /// Whether it is also served on `--listen-client-http-urls`, which takes `--enable-v2`.
+    pub enable_v2_on_http_urls: bool,
     /// Whether the web console is served.
     pub enable_ui: bool,
     /// Whether `https` client URLs also serve HTTP/3.
@@ -160,12 +162,13 @@ pub struct Settings {
     pub logs: LogOptions,
     /// `None` if tracing is off.
     pub trace: Option<TraceOptions>,
-    /// The comparison of state hashes.
-    pub hash_check: HashCheckOptions,
     /// The limits and pings of HTTP/2 connections.
     pub http2: Http2Options,
-    /// The warnings about doubtful settings.
-    pub doubts: Vec<String>,
+    /// The refused settings. Only a dry run has any.
+    pub refusals: Refusals,
+    /// Bitnami's variable for root's password, if it is set. No key is then served while
+    /// authentication is off.
+    pub root_password_variable: Option<&'static str>,
     /// The values of the flags that members are expected to share.
     pub shared_settings: BTreeMap<String, String>,
     /// `None` if the configuration came from a pipe, which cannot be read again.
@@ -215,8 +218,9 @@ impl Settings {
     /// Applies the flags to the cluster-wide settings `known`. Unset flags keep the current value,
     /// so that this member does not undo another member's flags.
     pub fn history_limits(&self, known: &store::Settings) -> store::Settings {
+        let compaction = self.v3.auto_compaction;
         store::Settings {
-            history_age: self.history_age.unwrap_or(known.history_age),
+            history_age: history_age::resolve(self.history_age, compaction, known.history_age),
             history_bytes: self.history_bytes.unwrap_or(known.history_bytes),
             history_events: self.history_events.unwrap_or(known.history_events),
             ..known.clone()
@@ -227,10 +231,13 @@ impl Settings {
         let cluster = Cluster::check(flags, warnings)?;
         let formats = [1, 2, 3, 4, 5].map(ClusterFormat);
         let cluster_format = flags.one_of("cluster-format", formats);
-        if cluster_format < ClusterFormat::V3 && !flags.is_on("enable-v2") {
-            return Err(UsageError::new(
-                "--enable-v2=false leaves no API, because v3 needs --cluster-format 3",
-            ));
+        if cluster_format < ClusterFormat::V3 && !serves_v2(flags) {
+            return Err(UsageError::new(if flags.is_given("enable-v2") {
+                "--enable-v2=false leaves no API, because v3 needs --cluster-format 3"
+            } else {
+                "--enable-grpc-gateway=false turns v2 off, and v3 needs --cluster-format 3; add \
+                 --enable-v2"
+            }));
         }
         let client_memory_bytes = flags.read("client-memory-bytes", memory::client_bytes)?;
         let quota = flags.read("quota-backend-bytes", values::quota)?;
@@ -252,11 +259,11 @@ impl Settings {
             let usable = listen.iter().filter(|listen| is_tcp(listen) == has_tcp);
             usable.map(|listen| listen.url.clone()).collect()
         };
+        let enable_v2_on_http_urls = flags.is_given("enable-v2") && serves_v2(flags);
         if flags.is_given("listen-client-http-urls") {
-            let flag = "listen-client-http-urls";
-            let mut urls: Vec<_> = listen.into_iter().map(|listen| listen.url).collect();
-            urls.extend(client_urls(flag, flags.text(flag))?);
-            listen = listens(flag, urls)?;
+            let serves_keys = enable_v2_on_http_urls || flags.is_on("enable-grpc-gateway");
+            let urls = flags.text("listen-client-http-urls");
+            listen.extend(http_listens(urls, &listen, serves_keys)?);
         }
         warnings
             .all
@@ -289,7 +296,7 @@ impl Settings {
                     && flags.text("force-new-cluster-on") == flags.text("name"),
             forces_another_member: flags.is_given("force-new-cluster-on")
                 && flags.text("force-new-cluster-on") != flags.text("name"),
-            is_dry_run: flags.is_on("dry-run"),
+            is_dry_run: false,
             replaces_cluster: flags.read_given("replaces-cluster", values::cluster_id)?,
             bump_revision: (flags.is_given("bump-revision"))
                 .then(|| flags.number("bump-revision", values::count, 0..=BUMP_MAX))
@@ -312,7 +319,8 @@ impl Settings {
             client_memory_bytes,
             scales_checkpoints: !flags.is_given("checkpoint-bytes"),
             has_fixed_log: flags.is_given("log-retention-bytes"),
-            enable_v2: flags.is_on("enable-v2"),
+            enable_v2: serves_v2(flags),
+            enable_v2_on_http_urls,
             enable_ui: flags.is_on("enable-ui"),
             http3: flags.is_on("http3"),
             audit_log_file: flags.path("audit-log-file"),
@@ -320,19 +328,19 @@ impl Settings {
             backup_log_bytes: flags.read("backup-log-bytes", values::bytes)?,
             leader_priority: flags.number("leader-priority", values::count, 0..=u16::MAX.into())?,
             logs: LogOptions::check(flags, warnings)?,
-            trace: TraceOptions::check(flags, warnings),
-            hash_check: HashCheckOptions::check(flags, warnings)?,
+            trace: TraceOptions::check(flags)?,
             http2: Http2Options::check(flags)?,
-            doubts: Vec::new(),
+            refusals: Refusals::default(),
+            root_password_variable: None,
             shared_settings: shared::settings(flags),
             sources: None,
-            v3: V3Options::check(flags, warnings)?,
+            v3: V3Options::check(flags)?,
             data_dir: data_dir::resolve(flags),
             cluster,
             proxy: ProxyOptions::check(flags, warnings)?,
             listen,
             listen_metrics,
-            cors: flags.read("cors", Origins::parse)?,
+            cors: (flags.read_given("cors", Origins::parse)?).unwrap_or(Origins::NONE),
             host_whitelist: Hosts::parse(flags.text("host-whitelist")),
             advertise_client_urls,
             client_tls,
@@ -368,6 +376,15 @@ impl Settings {
             log_format: flags.one_of("log-format", formats),
             warnings: Vec::new(),
         })
+    }
+}
+
+/// Whether v2 is served. Turning the gateway off is how etcd is kept from serving keys over HTTP.
+pub(super) fn serves_v2(flags: &Flags) -> bool {
+    if flags.is_given("enable-v2") {
+        flags.is_on("enable-v2")
+    } else {
+        flags.is_on("enable-grpc-gateway")
     }
 }
 

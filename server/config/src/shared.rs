@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::flags::Flags;
+use super::settings::serves_v2;
 use super::table::{self, Flag, State};
 use super::values;
 
@@ -11,24 +12,34 @@ pub(super) fn settings(flags: &Flags) -> BTreeMap<String, String> {
     let in_effect = table::all().filter(|it| matches!(it.state, State::Supported | State::Own));
     let shared = in_effect.filter(|it| !table::is_per_member(it) && !it.is_secret());
     shared
-        .map(|it| (it.name.to_owned(), canonical(flags, it)))
+        .map(|it| (it.name.to_owned(), public_value(flags, it)))
         .collect()
 }
 
-fn canonical(flags: &Flags, flag: &Flag) -> String {
+fn public_value(flags: &Flags, flag: &Flag) -> String {
     let text = flags.text(flag.name);
-    let number = match flag.takes {
-        _ if flag.is_switch() => return flags.is_on(flag.name).to_string(),
-        _ if flag.is_path() && flags.is_given(flag.name) => return "set".to_owned(),
-        _ if text.is_empty() => return "not set".to_owned(),
+    match flag.name {
+        "enable-v2" => serves_v2(flags).to_string(),
+        // It names its key files. The keys are compared by their fingerprints.
+        "auth-token" => sorted(values::items(text).filter(|it| !it.contains("-key="))),
+        name if flag.is_path() && flags.is_given(name) => "set".to_owned(),
+        _ if text.is_empty() => "not set".to_owned(),
+        _ => canonical(flag, text),
+    }
+}
+
+/// The same text for all spellings of a value.
+pub(super) fn canonical(flag: &Flag, text: &str) -> String {
+    let parsed = match flag.takes {
+        "" => values::boolean(text).map(|it| it.to_string()),
         "BYTES" => values::bytes(text).map(|it| it.to_string()),
         "MS" => values::millis(text).map(|it| format!("{it:?}")),
         "TIME" => values::duration(text).map(|it| format!("{it:?}")),
         _ => values::count(text).map(|it| it.to_string()),
     };
-    number.unwrap_or_else(|_| {
-        // `--auth-token` names its key files. The keys are compared by their fingerprints.
-        let items = BTreeSet::from_iter(values::items(text).filter(|it| !it.contains("-key=")));
-        Vec::from_iter(items).join(",")
-    })
+    parsed.unwrap_or_else(|_| sorted(values::items(text)))
+}
+
+fn sorted<'a>(items: impl Iterator<Item = &'a str>) -> String {
+    Vec::from_iter(BTreeSet::from_iter(items)).join(",")
 }

@@ -55,11 +55,6 @@ impl Flag {
         matches!(self.takes, "FILE" | "DIR")
     }
 
-    /// Whether no value may prevent a start, because a release has accepted and ignored the flag.
-    pub(super) fn accepts_anything(&self) -> bool {
-        self.state == Ignored || TRACING.iter().any(|it| it.name == self.current_name())
-    }
-
     pub(super) fn is_secret(&self) -> bool {
         matches!(self.name, "discovery-user" | "discovery-password")
     }
@@ -79,6 +74,16 @@ pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
 
 pub(super) fn restricts(flag: &Flag) -> bool {
     SECURITY.iter().any(|one| one.name == flag.name)
+}
+
+/// Whether a flag bears on the decision how a member starts.
+pub(super) fn decides_start(flag: &Flag) -> bool {
+    let name = flag.current_name();
+    let mut groups = [CLUSTERING, DISCOVERY].into_iter().flatten();
+    matches!(
+        name,
+        "name" | "data-dir" | "wal-dir" | "listen-peer-urls" | "proxy" | "config-file"
+    ) || groups.any(|one| one.name == name)
 }
 
 /// Whether a flag is expected to differ between members, or has no effect on an initialized one.
@@ -132,7 +137,6 @@ pub(super) const GROUPS: &[(&str, &[Flag])] = &[
     ("Storage", STORAGE),
     ("Logging and monitoring", LOGGING),
     ("Tracing", TRACING),
-    ("Corruption checks", CORRUPTION),
     ("Proxy", PROXY),
     ("Experimental etcd flags", EXPERIMENTS),
     ("Flags of other etcd versions", OTHERS),
@@ -148,8 +152,8 @@ const MEMBER: &[Flag] = &[
     flag(Supported, "listen-client-urls", "URLS", "http://127.0.0.1:2379",
         "Comma-separated URLs to listen on for client traffic."),
     flag(Supported, "listen-client-http-urls", "URLS", "",
-        "Further client URLs that are not advertised; unlike in etcd, every client URL serves \
-         both HTTP and gRPC."),
+        "Further URLs for probes, metrics and the JSON gateway, and for v2 if --enable-v2 is given. \
+         Unlike in etcd, --listen-client-urls still serve HTTP too."),
     flag(Supported, "listen-peer-urls", "URLS", "http://localhost:2380",
         "URLs to listen on for peer traffic (QUIC, so UDP)."),
     flag(Supported, "heartbeat-interval", "MS", "100", "Milliseconds between heartbeats."),
@@ -259,7 +263,8 @@ const DISCOVERY: &[Flag] = &[
 
 #[rustfmt::skip]
 const APIS: &[Flag] = &[
-    flag(Supported, "enable-v2", "", "true", "Serve the v2 API."),
+    flag(Supported, "enable-v2", "", "true",
+        "Serve the v2 API. With --enable-grpc-gateway=false, the default is false."),
     flag(Supported, "enable-grpc-gateway", "", "true", "Serve the v3 API as JSON below /v3/."),
     flag(Own, "enable-ui", "", "true", "Serve the web console at /ui/."),
     flag(Own, "http3", "", "false", "Also serve HTTP/3 on the UDP port of each https client URL."),
@@ -292,7 +297,8 @@ const SECURITY: &[Flag] = &[
     flag(Supported, "peer-cert-file", "FILE", "", "Certificate for peer connections (PEM)."),
     flag(Supported, "peer-key-file", "FILE", "", "Private key of that certificate (PEM)."),
     flag(Supported, "peer-trusted-ca-file", "FILE", "",
-        "CA certificates for verifying peers (PEM) [the system's CAs]."),
+        "CA certificates for verifying peers (PEM); every restriction of peers needs it [the \
+         system's CAs]."),
     flag(Supported, "peer-client-cert-auth", "", "false",
         "Require a certificate from connecting peers."),
     flag(Supported, "peer-cert-allowed-cn", "NAME", "",
@@ -310,7 +316,8 @@ const SECURITY: &[Flag] = &[
     flag(Supported, "trusted-ca-file", "FILE", "",
         "CA certificates for verifying clients (PEM); makes client certificates mandatory."),
     flag(Supported, "client-cert-auth", "", "false",
-        "Require client certificates, and use their common name as the user name."),
+        "Require client certificates, and use their common name as the user name; needs \
+         --trusted-ca-file."),
     flag(Supported, "client-cert-allowed-hostname", "NAME", "",
         "Host name or IP address required in client certificates."),
     flag(Supported, "client-crl-file", "FILE", "", "Revocation list for client certificates."),
@@ -339,8 +346,8 @@ const SECURITY: &[Flag] = &[
     flag(Supported, "auth-token-ttl", "SECONDS", "300", "Lifetime of a v3 token."),
     flag(Supported, "bcrypt-cost", "COUNT", "10",
         "Cost of hashing a new password, from 4 to 12; up to 31 counts as 12."),
-    flag(Supported, "cors", "ORIGINS", "*",
-        "Comma-separated origins of the web pages that may use this server."),
+    flag(Supported, "cors", "ORIGINS", "",
+        "Comma-separated origins of other web pages that may use this server, or * for all [none]."),
     flag(Supported, "host-whitelist", "HOSTS", "*",
         "Comma-separated Host header values accepted without TLS."),
 ];
@@ -350,8 +357,9 @@ const STORAGE: &[Flag] = &[
     flag(Supported, "quota-backend-bytes", "BYTES", "0",
         "Maximum size of the live keys and values; 0 means a share of the memory, up to 8GiB, and \
          a negative number none."),
-    flag(Own, "history-age", "TIME", "72h",
-        "Maximum age of events in the watch history; needs a unit, as in 72h."),
+    flag(Own, "history-age", "TIME", "",
+        "Maximum age of events in the watch history; needs a unit, as in 72h [the cluster's limit, \
+         at first the period of automatic compaction and at least 72h, or none without a period]."),
     flag(Own, "history-bytes", "BYTES", "",
         "Maximum size of the watch history [the cluster's limit, at first a quarter of the free \
          disk space, from 512MiB to 32GiB]."),
@@ -416,20 +424,6 @@ const TRACING: &[Flag] = &[
 ];
 
 #[rustfmt::skip]
-const CORRUPTION: &[Flag] = &[
-    flag(Supported, "corrupt-check-time", "TIME", "0",
-        "Time between comparisons of the state hash with the other members'; 0 disables them."),
-    flag(Supported, "experimental-initial-corrupt-check", "", "false",
-        "Compare the state hash at startup, before serving clients."),
-    flag(Supported, "experimental-compact-hash-check-enabled", "", "false",
-        "Compare the state hash every --compact-hash-check-time."),
-    flag(Supported, "compact-hash-check-time", "TIME", "1m", "Time between those comparisons."),
-    flag(Supported, "feature-gates", "GATES", "",
-        "Comma-separated NAME=true or NAME=false pairs. InitialCorruptCheck and CompactHashCheck \
-         override the two experimental flags; other names are ignored."),
-];
-
-#[rustfmt::skip]
 const PROXY: &[Flag] = &[
     flag(Supported, "proxy", "off|readonly|on", "off",
         "Run as a proxy instead of a member; readonly forwards only v2 and v3 reads."),
@@ -448,8 +442,11 @@ const PROXY: &[Flag] = &[
 const EXPERIMENTS: &[Flag] = &[
     ignored("experimental-backend-bbolt-freelist-type", "KIND"),
     ignored("experimental-bootstrap-defrag-threshold-megabytes", "COUNT"),
+    ignored("experimental-compact-hash-check-enabled", ""),
+    ignored("experimental-compact-hash-check-time", "TIME"),
     ignored("experimental-compaction-batch-limit", "COUNT"),
     ignored("experimental-compaction-sleep-interval", "TIME"),
+    ignored("experimental-corrupt-check-time", "TIME"),
     old(
         "experimental-distributed-tracing-address",
         "ADDRESS",
@@ -478,7 +475,15 @@ const EXPERIMENTS: &[Flag] = &[
     ),
     ignored("experimental-enable-lease-checkpoint", ""),
     ignored("experimental-enable-lease-checkpoint-persist", ""),
-    ignored("experimental-enable-v2v3", "PREFIX"),
+    flag(
+        Refused,
+        "experimental-enable-v2v3",
+        "PREFIX",
+        "",
+        "v2 clients would not find the keys that etcd keeps below that prefix; remove the flag, and \
+         write those keys again through v2",
+    ),
+    ignored("experimental-initial-corrupt-check", ""),
     ignored("experimental-max-learners", "COUNT"),
     ignored("experimental-memory-mlock", ""),
     ignored("experimental-peer-skip-client-san-verification", ""),
@@ -501,8 +506,6 @@ const OTHERS: &[Flag] = &[
     old("peer-election-timeout", "MS", Renamed("election-timeout")),
     old("experimental-watch-progress-notify-interval", "TIME",
         Renamed("watch-progress-notify-interval")),
-    old("experimental-corrupt-check-time", "TIME", Renamed("corrupt-check-time")),
-    old("experimental-compact-hash-check-time", "TIME", Renamed("compact-hash-check-time")),
     flag(Refused, "peers", "ADDRESSES", "", "use --initial-cluster, with each member as NAME=URL"),
     flag(Refused, "peers-file", "FILE", "", "use --initial-cluster, with each member as NAME=URL"),
     flag(Refused, "config", "FILE", "", "use --config-file, which takes YAML or TOML"),
@@ -525,9 +528,12 @@ const OTHERS: &[Flag] = &[
     ignored("v2-deprecation", "PHASE"),
     ignored("backend-bbolt-freelist-type", "KIND"),
     ignored("bootstrap-defrag-threshold-megabytes", "COUNT"),
+    ignored("compact-hash-check-time", "TIME"),
     ignored("compaction-batch-limit", "COUNT"),
     ignored("compaction-sleep-interval", "TIME"),
+    ignored("corrupt-check-time", "TIME"),
     ignored("downgrade-check-time", "TIME"),
+    ignored("feature-gates", "GATES"),
     ignored("max-learners", "COUNT"),
     ignored("memory-mlock", ""),
     ignored("next-cluster-version-compatible", ""),
@@ -540,10 +546,11 @@ const OTHERS: &[Flag] = &[
 #[rustfmt::skip]
 const REST: &[Flag] = &[
     flag(Supported, "config-file", "FILE", "",
-        "YAML or TOML file with flag names as keys; flags and environment variables override it."),
+        "YAML or TOML file with flag names as keys. Flags and QUORATE_* variables may add to it; \
+         ETCD_* variables are ignored."),
     flag(Own, "dry-run", "", "false",
-        "Print how this member would start, and on which data directory; change nothing, and exit \
-         with 1 if it would refuse. Only on the command line."),
+        "Print how this member would start, on which data directory, and all that it would refuse; \
+         change nothing, and exit with 1 for a refusal. Only on the command line."),
     flag(Supported, "help", "", "false", "Print this help."),
     flag(Supported, "version", "", "false",
         "Print quorate's version and the etcd version it reports to clients."),

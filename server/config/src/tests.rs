@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::store;
 use quorate_runtime::PeerTls;
 
 use super::table::State;
@@ -12,6 +11,7 @@ mod discovery;
 mod doubts;
 mod exposure;
 mod files;
+mod history;
 mod mistakes;
 mod monitoring;
 mod peer_urls;
@@ -47,6 +47,17 @@ fn check_error_mentions(args: &[&str], part: &str) {
     assert!(error.contains(part), "{args:?}: {error}");
 }
 
+/// Parses a line of flags and `NAME=VALUE` variables.
+fn parse_line(line: &str) -> Result<Settings, String> {
+    let (args, variables): (Vec<_>, Vec<_>) =
+        line.split_whitespace().partition(|it| it.starts_with('-'));
+    let variables = Vec::from_iter(variables.iter().filter_map(|it| it.split_once('=')));
+    match parse_args(&args, &variables).map_err(|error| error.to_string())? {
+        Invocation::Serve(options) => Ok(Settings::from(&*options)),
+        other => panic!("{line}: {other:?}"),
+    }
+}
+
 #[test]
 fn the_default_is_a_single_member_on_localhost() {
     let options = options(&[], &[]);
@@ -60,17 +71,6 @@ fn the_default_is_a_single_member_on_localhost() {
     assert_eq!(options.value_bytes_max, 1_572_864);
     assert!(options.cluster.may_format);
     assert!(options.warnings.is_empty());
-}
-
-#[test]
-fn unset_history_flags_keep_the_cluster_wide_limits() {
-    let known = store::Settings {
-        history_events: 7,
-        ..store::Settings::default()
-    };
-    assert_eq!(options(&[], &[]).history_limits(&known), known);
-    let given = options(&["--history-bytes=1MiB"], &[]).history_limits(&known);
-    assert_eq!((given.history_events, given.history_bytes), (7, 1 << 20));
 }
 
 #[test]
@@ -110,7 +110,11 @@ fn the_spellings_of_etcds_values_are_accepted() {
         ("quota-backend-bytes", "+8589934592", "8GiB"),
         ("quota-backend-bytes", "-0x1", "-1"),
         ("grpc-keepalive-interval", "-1s", "0"),
-        ("experimental-corrupt-check-time", "+.5s", "500ms"),
+        (
+            "experimental-watch-progress-notify-interval",
+            "+.5s",
+            "500ms",
+        ),
     ] {
         let [given, usual] = [given, usual].map(|value| {
             let mut options = options(&[&format!("--{name}={value}")], &[]);
@@ -384,6 +388,14 @@ fn peers_use_tls_for_https_urls() {
         both
     );
     assert_eq!(tls(&[https, cert, key, "--peer-ca-file=ca.pem"]), both);
+    for flag in [
+        "--peer-client-cert-auth",
+        "--peer-cert-allowed-cn=a",
+        "--peer-cert-allowed-hostname=a",
+        "--peer-crl-file=a",
+    ] {
+        check_error_mentions(&[https, cert, key, flag], "set --peer-trusted-ca-file");
+    }
     let unused = options(&[cert, key], &[]);
     assert_eq!(unused.cluster.tls, PeerTls::SelfMade);
     assert_eq!(
@@ -506,7 +518,6 @@ fn harmless_values_only_warn() {
     for flag in [
         "--max-request-bytes=33554432",
         "--max-request-bytes=0",
-        "--auth-token=jwt,pub-key=a",
         "--proxy-refresh-interval=0",
     ] {
         let warnings = options(&[flag], &[]).warnings;

@@ -23,8 +23,7 @@ pub struct ClientTls {
     pub pair: Option<(PathBuf, PathBuf)>,
     /// The hosts of the advertised `https` URLs, for which the certificate must be valid.
     pub hosts: Vec<ServerName<'static>>,
-    /// `--trusted-ca-file`: the CAs that may sign client certificates, in PEM. Defaults to the
-    /// system's CAs.
+    /// `--trusted-ca-file`: the CAs that may sign client certificates, in PEM.
     pub trusted_ca: Option<PathBuf>,
     /// `--client-cert-auth`: the common name of a client's certificate is its user.
     pub client_cert_auth: bool,
@@ -69,11 +68,8 @@ impl ClientTls {
                      URLs there and in --advertise-client-urls"
                 )));
             }
-            let text = "client URLs are http, so the client TLS flags are not used";
-            if !is_proxy && is_given || auto_tls {
-                warnings.doubt(text.to_owned());
-            } else if flags.is_given("cipher-suites") {
-                // etcd's sample configuration has this.
+            if !is_proxy && is_given || auto_tls || flags.is_given("cipher-suites") {
+                let text = "client URLs are http, so the client TLS flags are not used";
                 warnings.push(text.to_owned());
             }
             return Ok(None);
@@ -87,8 +83,17 @@ impl ClientTls {
             warnings.push("ignoring --auto-tls because --cert-file is set".to_owned());
         }
         if let Some(flag) = tls.restriction() {
-            for gap in tls.protection_gaps(flag, listen) {
-                warnings.doubt(gap);
+            if tls.trusted_ca.is_none() {
+                return Err(UsageError::new(format!(
+                    "--{flag} would admit clients with a certificate from any of the system's \
+                     CAs; set --trusted-ca-file to the CA of your clients"
+                )));
+            }
+            let is_open = |it: &&Listen| it.serves_keys && !it.is_https() && !it.is_loopback();
+            if let Some(Listen { url, .. }) = listen.iter().find(is_open) {
+                warnings.push(format!(
+                    "--{flag} does not protect {url}, where clients need no certificate"
+                ));
             }
         }
         Ok(Some(tls))
@@ -132,24 +137,6 @@ impl ClientTls {
             ("client-crl-file", self.revoked.is_some()),
             ("client-cert-allowed-hostname", self.allowed_host.is_some()),
         ])
-    }
-
-    fn protection_gaps(&self, flag: &str, listen: &[Listen]) -> Vec<String> {
-        let mut gaps = Vec::new();
-        if self.trusted_ca.is_none() {
-            gaps.push(format!(
-                "--{flag} without --trusted-ca-file: client certificates from any of the \
-                 system's CAs are accepted"
-            ));
-        }
-        let is_open = |listen: &&Listen| !listen.is_https() && !listen.is_loopback();
-        if let Some(open) = listen.iter().find(is_open) {
-            let url = &open.url;
-            gaps.push(format!(
-                "--{flag} does not protect {url}, where clients need no certificate"
-            ));
-        }
-        gaps
     }
 }
 

@@ -4,7 +4,6 @@ use http::uri::Authority;
 
 use super::flags::Flags;
 use super::otel::OtelVariables;
-use super::warnings::Warnings;
 use super::{UsageError, values};
 
 /// The settings of distributed tracing.
@@ -23,21 +22,11 @@ pub struct TraceOptions {
 }
 
 impl TraceOptions {
-    /// `None` if tracing is off. An unusable value only turns it off, because releases up to 0.4.0
-    /// started with any.
-    pub(super) fn check(flags: &Flags, warnings: &mut Warnings) -> Option<Self> {
-        Self::parse(flags).unwrap_or_else(|error| {
-            warnings.push(format!("tracing is off: {error}"));
-            None
-        })
-    }
-
-    fn parse(flags: &Flags) -> Result<Option<Self>, UsageError> {
-        flags.validate_one("enable-distributed-tracing")?;
+    /// `None` if tracing is off.
+    pub(super) fn check(flags: &Flags) -> Result<Option<Self>, UsageError> {
         if !flags.is_on("enable-distributed-tracing") {
             return Ok(None);
         }
-        flags.validate_one("distributed-tracing-address")?;
         Ok(Some(Self {
             collector_url: flags.read("distributed-tracing-address", collector_url)?,
             service_name: flags.text("distributed-tracing-service-name").to_owned(),

@@ -14,6 +14,12 @@ pub struct Listen {
     pub url: String,
     /// The addresses to bind. `localhost` means 127.0.0.1 and, if available, ::1.
     pub addresses: Vec<SocketAddr>,
+    /// Whether it is one of `--listen-client-http-urls`.
+    #[doc(hidden)]
+    pub is_http_only: bool,
+    /// False for such a URL if neither the gateway nor v2 is served there.
+    #[doc(hidden)]
+    pub serves_keys: bool,
 }
 
 impl Listen {
@@ -111,7 +117,38 @@ pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, Usag
                 other.url
             )));
         }
-        listens.push(Listen { url, addresses });
+        listens.push(Listen {
+            url,
+            addresses,
+            is_http_only: false,
+            serves_keys: true,
+        });
+    }
+    Ok(listens)
+}
+
+/// Resolves `--listen-client-http-urls`. They serve less than the URLs in `others`, and so cannot
+/// share a socket with one.
+pub(super) fn http_listens(
+    urls: &str,
+    others: &[Listen],
+    serves_keys: bool,
+) -> Result<Vec<Listen>, UsageError> {
+    let flag = "listen-client-http-urls";
+    let mut listens = listens(flag, client_urls(flag, urls)?)?;
+    for listen in &mut listens {
+        let conflicts = |other: &&Listen| {
+            let overlaps = |one| other.addresses.iter().any(|it| overlap(one, it));
+            listen.addresses.iter().any(overlaps)
+                || listen.socket_path().is_some() && listen.socket_path() == other.socket_path()
+        };
+        if let Some(other) = others.iter().find(conflicts) {
+            return Err(UsageError::new(format!(
+                "--{flag}: {} and {} use the same address and port; remove one",
+                other.url, listen.url
+            )));
+        }
+        (listen.is_http_only, listen.serves_keys) = (true, serves_keys);
     }
     Ok(listens)
 }

@@ -7,7 +7,6 @@ use quorate_core::AutoCompaction;
 
 use super::flags::Flags;
 use super::jwt_key::{JwtKey, KeyOptions};
-use super::warnings::Warnings;
 use super::{EtcdVersion, UsageError, values};
 
 /// Longer intervals are cut to this, so that adding one to a clock cannot overflow.
@@ -36,7 +35,7 @@ pub struct V3Options {
     pub bcrypt_cost: u64,
     #[doc(hidden)]
     pub jwt_key: Option<Arc<JwtKey>>,
-    /// Whether `--auth-token` names only a public key, even an unusable one.
+    /// Whether `--auth-token` names only a public key.
     #[doc(hidden)]
     pub is_verify_only: bool,
     /// Whether the Snapshot call returns etcd's format instead of a quorate backup.
@@ -59,7 +58,7 @@ pub struct Http2Options {
 }
 
 impl V3Options {
-    pub(super) fn check(flags: &Flags, warnings: &mut Warnings) -> Result<Self, UsageError> {
+    pub(super) fn check(flags: &Flags) -> Result<Self, UsageError> {
         let progress_interval = flags.read_nonzero("watch-progress-notify-interval", interval)?;
         let txn_ops_max = flags.read_nonzero("max-txn-ops", values::count)?;
         let token_ttl = flags.read_nonzero("auth-token-ttl", values::duration)?;
@@ -67,18 +66,8 @@ impl V3Options {
         let is_jwt = flags.text("auth-token").starts_with("jwt");
         let keys = key_options(flags.text("auth-token"));
         let is_verify_only = is_jwt && keys.public.is_some() && keys.private.is_none();
-        // Only warn, because a member that ran 0.1 with these options must still start.
-        let jwt_key = jwt_key(is_jwt, keys).unwrap_or_else(|error| {
-            let logins = if is_verify_only {
-                "v3 logins"
-            } else {
-                "signs tokens with the cluster's secret"
-            };
-            warnings.doubt(format!(
-                "ignoring the keys in --auth-token: {error}; this member refuses JWTs, and {logins}"
-            ));
-            None
-        });
+        let jwt_key = jwt_key(is_jwt, keys)
+            .map_err(|why| UsageError::new(format!("--auth-token has no usable key: {why}")))?;
         let modes: [fn(&str) -> _; 2] = [period, revisions];
         let retention = flags.one_of("auto-compaction-mode", modes);
         Ok(Self {
@@ -134,6 +123,15 @@ fn ttl_option(text: &str) -> Result<Option<Duration>, String> {
     if !matches!(parts.next(), Some("simple" | "jwt")) {
         return Err("expected simple or jwt".to_owned());
     }
+    let is_known = |option: &&str| {
+        let name = option.split_once('=').map(|(name, _)| name);
+        option.is_empty() || matches!(name, Some("sign-method" | "priv-key" | "pub-key" | "ttl"))
+    };
+    if let Some(option) = parts.clone().find(|it| !is_known(it)) {
+        return Err(format!(
+            "unknown option {option:?}; expected sign-method=, priv-key=, pub-key= or ttl="
+        ));
+    }
     let ttl = parts.find_map(|option| option.strip_prefix("ttl="));
     Ok(ttl
         .map(values::duration)
@@ -158,7 +156,7 @@ fn jwt_key(is_jwt: bool, options: KeyOptions) -> Result<Option<JwtKey>, String> 
         return Ok(None);
     }
     if !is_jwt {
-        return Err("only jwt uses them".to_owned());
+        return Err("only jwt takes keys; write jwt in place of simple".to_owned());
     }
     JwtKey::load(options).map(Some)
 }

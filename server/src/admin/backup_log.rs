@@ -26,8 +26,8 @@ use crate::sync::lock;
 
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-/// How much a member keeps of the backup's warnings about its settings.
-const DOUBTS_CHARS_MAX: usize = 4096;
+/// How much a member keeps of the names of the backup's alerts.
+const ALERTS_CHARS_MAX: usize = 4096;
 
 /// Each image in progress holds a thread and a copy of the store's indexes.
 static IMAGES: Semaphore = Semaphore::const_new(4);
@@ -88,7 +88,7 @@ pub(crate) async fn image(member: &Member, head: &Parts) -> Result<Reply, Failur
 /// - `PUT` with `restorable-age=SECONDS` only records the age of the backup's latest state.
 /// - `PUT` with `lost-timeline=NAME` only records that the backup has writes that this cluster
 ///   lacks. See `HealthInputs::lost_timeline`.
-/// - `PUT` with `doubts=LINES` only records the warnings about the backup's settings.
+/// - `PUT` with `alerts=LINES` only records the names of the backup's alerts.
 pub(crate) async fn log(member: &Member, head: &Parts) -> Result<Reply, Failure> {
     if !matches!(head.method, Method::GET | Method::PUT) {
         return Ok(reply::not_allowed("GET, PUT"));
@@ -115,15 +115,9 @@ pub(crate) async fn log(member: &Member, head: &Parts) -> Result<Reply, Failure>
         }
         *lock(&member.monitoring.health.lost_timeline) = is_valid.then_some(name);
     } else if head.method == Method::PUT
-        && let Some(doubts) = parameter("doubts")
-    {
-        let doubts = String::from_iter(doubts.chars().take(DOUBTS_CHARS_MAX));
-        *lock(&member.monitoring.health.backup_doubts) =
-            doubts.lines().map(str::to_owned).collect();
-    } else if head.method == Method::PUT
         && let Some(alerts) = parameter("alerts")
     {
-        let alerts = String::from_iter(alerts.chars().take(DOUBTS_CHARS_MAX));
+        let alerts = String::from_iter(alerts.chars().take(ALERTS_CHARS_MAX));
         let names = alerts
             .lines()
             .filter(|it| it.chars().all(char::is_alphanumeric));
@@ -143,7 +137,6 @@ pub(crate) async fn log(member: &Member, head: &Parts) -> Result<Reply, Failure>
         "remainingSeconds": seconds,
         "restorableAgeSeconds": age,
         "lostTimeline": *lock(&member.monitoring.health.lost_timeline),
-        "doubts": lock(&member.monitoring.health.backup_doubts).join("\n"),
         "alerts": lock(&member.monitoring.health.backup_alerts).join("\n"),
     });
     Ok(reply::json(StatusCode::OK, format!("{document}\n")))

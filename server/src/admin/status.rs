@@ -95,8 +95,6 @@ pub(super) async fn describe(
     status.quota_exceeded = node.is_quota_exceeded();
     status.backup_expected = retention != Ok(Duration::ZERO);
     status.lost_timeline = lock(&inputs.lost_timeline).clone();
-    status.doubts = inputs.doubts.clone();
-    status.backup_doubts = lock(&inputs.backup_doubts).clone();
     status.backup_alerts = lock(&inputs.backup_alerts).clone();
     status.leader_priority = Some(diagnostics.leader_priority);
     status.recent_elections = Some(diagnostics.recent_elections);

@@ -9,6 +9,7 @@ pub(crate) mod moving;
 pub(crate) mod outage;
 pub(crate) mod owner;
 pub mod passwords;
+pub(crate) mod requirement;
 pub(crate) mod revocation;
 pub(crate) mod token;
 pub(crate) mod void_grants;

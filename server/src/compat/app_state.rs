@@ -12,6 +12,7 @@ use quorate_runtime::Node;
 
 use crate::auth::authorize::{Denied, Permit};
 use crate::auth::passwords::Passwords;
+use crate::auth::requirement::AuthRequirement;
 use crate::calendar::Calendar;
 use crate::config::{LocalReads, Options, Settings};
 use crate::http::access::AccessPolicy;
@@ -130,6 +131,7 @@ impl From<&App> for Member {
             node: app.node.clone(),
             name: app.name.clone(),
             gatekeeper: app.gatekeeper.clone(),
+            auth_requirement: AuthRequirement::default(),
             cluster_id: app.cluster_id.clone(),
             local_reads: app.local_reads,
             value_bytes_max: app.value_bytes_max,

@@ -112,6 +112,7 @@ impl AccessPolicy {
     pub fn allow(&self, head: &Parts, fields: &mut HeaderMap) {
         let allowed = match &self.origins {
             Origins::Any => HeaderValue::from_static("*"),
+            Origins::Listed(origins) if origins.is_empty() => return,
             Origins::Listed(origins) => {
                 // The response depends on the origin, so caches must not share it between origins.
                 fields.insert(header::VARY, HeaderValue::from_static("Origin"));

@@ -94,6 +94,13 @@ pub trait Handler: Clone + Send + Sync + 'static {
     /// Whether an HTTP/1 request to `path` is canceled when its client closes the sending side.
     fn cancels_on_eof(&self, path: &str) -> bool;
 
+    /// The handler for `--listen-client-http-urls`.
+    #[doc(hidden)]
+    #[must_use]
+    fn for_http_urls(&self) -> Self {
+        self.clone()
+    }
+
     /// How long a new HTTP/2 connection waits for the server's preface, if at all.
     fn handshake_delay(&self) -> Option<Duration> {
         None

@@ -34,6 +34,8 @@ struct Listener {
     listener: Acceptor,
     http: bool,
     https: bool,
+    /// Whether it belongs to `--listen-client-http-urls`.
+    is_http_only: bool,
     http2: Http2Options,
     /// The QUIC endpoint, and the `Alt-Svc` header that advertises it.
     http3: Option<(Endpoint, HeaderValue)>,
@@ -85,6 +87,7 @@ impl Listeners {
                     Ok(bound) => {
                         bound.http |= !url.is_https();
                         bound.https |= url.is_https();
+                        bound.is_http_only |= url.is_http_only;
                         is_open = true;
                     }
                     Err(error) if is_absent(&error) => {
@@ -223,7 +226,11 @@ impl Listeners {
             let (endpoint, alt_svc) = bound.http3.unzip();
             let service = Service {
                 alt_svc,
-                handler: Arc::clone(handler),
+                handler: if bound.is_http_only {
+                    Arc::new(handler.for_http_urls())
+                } else {
+                    Arc::clone(handler)
+                },
                 http: bound.http,
                 http2: bound.http2,
                 tls: bound.https.then(|| DeferredTls::clone(tls)),
@@ -299,6 +306,7 @@ fn get_or_bind<'a>(
         listener,
         http: false,
         https: false,
+        is_http_only: false,
         http2: Http2Options::default(),
         http3: None,
     });

@@ -3,6 +3,7 @@
 mod admit;
 mod audit;
 mod cross_site;
+mod http_urls;
 mod routes;
 mod starting;
 
@@ -38,6 +39,7 @@ use crate::tls::CommonName;
 use crate::v2::members;
 use crate::{v3, version};
 use audit::Reporter;
+use http_urls::HttpUrls;
 use routes::Enabled;
 use starting::Starting;
 
@@ -55,6 +57,7 @@ const METRICS_CONNECTIONS_MAX: usize = 64;
 pub struct Router {
     backend: Arc<SetOnce<Opened>>,
     audience: Audience,
+    http_urls: HttpUrls,
     /// Serves `/version` and `/metrics` until the router is opened.
     starting: Option<Arc<Starting>>,
     security_log: Arc<SecurityLog>,
@@ -97,6 +100,7 @@ impl Router {
         Self {
             backend: Arc::new(SetOnce::new()),
             audience: Audience::Clients,
+            http_urls: HttpUrls::default(),
             starting: None,
             security_log: Arc::default(),
             pod: None,
@@ -123,6 +127,7 @@ impl Router {
             starting: Some(Arc::new(Starting::new(settings))),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
             pod,
+            http_urls: HttpUrls::new(settings),
             tracer: settings.trace.as_ref().and_then(Tracer::start),
             metrics_budget: budget.for_probes(for_metrics, METRICS_CONNECTIONS_MAX),
             budget,
@@ -449,6 +454,9 @@ impl Handler for Router {
         request: Request<Incoming>,
         connection: &'a Connection,
     ) -> BoxFuture<'a, Reply> {
+        if self.http_urls.hides(request.uri().path()) {
+            return Box::pin(http_urls::not_found(request));
+        }
         if let Some(tracer) = &self.tracer
             && let Some(record) = request.body().record.clone()
             && tracer.begin(&request, &record)
@@ -477,6 +485,13 @@ impl Handler for Router {
     /// must leave the lock's queue.
     fn cancels_on_eof(&self, path: &str) -> bool {
         v3::gateway_path(path).is_some()
+    }
+
+    fn for_http_urls(&self) -> Self {
+        Self {
+            http_urls: self.http_urls.applied(),
+            ..self.clone()
+        }
     }
 
     /// An impaired member delays new connections, so that gRPC clients pick another member.

@@ -107,6 +107,10 @@ impl Member {
         if !enabled.v2 && path::is_v2(&path) {
             return reply::not_found();
         }
+        let requirement = self.auth_requirement.for_route(&path);
+        if let Err(refusal) = requirement.check(&self.node).await {
+            return Failure::new(StatusCode::FORBIDDEN, refusal).reply();
+        }
         if let Some(key) = below(&path, b"/v2/keys") {
             return keys::serve_key(self, head, key, body, timer).await;
         }

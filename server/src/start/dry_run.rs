@@ -7,14 +7,17 @@ use quorate_core::start::{Action, Address, Decision, Need};
 use quorate_runtime::is_in_use;
 
 use super::{Plan, Refusal, resources};
-use crate::config::{Options, Settings, UsageError};
+use crate::config::{Options, Settings};
 
 /// What a start would do. It prints as lines of `name: value`.
 #[derive(Clone, Debug)]
 pub struct DryRun {
-    action: Action,
-    data_dir: PathBuf,
-    reason: String,
+    /// `None` if refused settings leave it unknown.
+    data_dir: Option<PathBuf>,
+    /// Each of these prevents the start.
+    refusals: Vec<String>,
+    /// What the data directory calls for, and why, unless that is a refusal.
+    decision: Option<(Action, String)>,
     warnings: Vec<String>,
 }
 
@@ -22,14 +25,23 @@ pub struct DryRun {
 /// called on a thread that runs async tasks.
 #[must_use]
 pub fn dry_run(options: &Options) -> DryRun {
+    let settings = Settings::from(options);
+    let refused = &settings.refusals;
     let mut result = DryRun {
-        action: Action::Refuse,
-        data_dir: options.data_dir.clone(),
-        reason: String::new(),
+        data_dir: None,
+        refusals: refused.errors.iter().map(ToString::to_string).collect(),
+        decision: None,
         warnings: options.warnings.clone(),
     };
-    if let Err(refusal) = result.decide(&options.into()) {
-        result.reason = refusal.to_string();
+    result.refusals.extend(resources::problems(&settings, None));
+    if !refused.hides_decision
+        && let Err(refusal) = result.decide(&settings)
+    {
+        let refusal = refusal.to_string();
+        // A query of the peers fails for an unusable certificate too.
+        if !result.refusals.iter().any(|it| refusal.contains(it)) {
+            result.refusals.push(refusal);
+        }
     }
     result
 }
@@ -38,16 +50,16 @@ impl DryRun {
     /// Whether the start would fail.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
-        self.action == Action::Refuse
+        !self.refusals.is_empty()
     }
 
     fn decide(&mut self, settings: &Settings) -> Result<(), Refusal> {
+        self.data_dir = Some(settings.data_dir.clone());
         let plan = Plan::gather(settings)?;
-        self.data_dir.clone_from(&plan.settings.data_dir);
+        self.data_dir = Some(plan.settings.data_dir.clone());
         let (mut plan, local) = plan.decide_locally()?;
         self.warnings.append(&mut plan.warnings);
-        resources::check_listeners(settings, None).map_err(UsageError::new)?;
-        if is_in_use(&self.data_dir) {
+        if is_in_use(&plan.settings.data_dir) {
             let warning = "a process is using the data directory; this is what a restart would do";
             self.warnings.push(warning.to_owned());
             // That process responds at the member's URL, but is no other copy of it.
@@ -63,20 +75,31 @@ impl DryRun {
         if decision.action() == Action::Refuse {
             return Err(plan.into_refusal(decision));
         }
-        (self.action, self.reason) = (decision.action(), decision.explain(&plan.inspection.facts));
+        self.decision = Some((decision.action(), decision.explain(&plan.inspection.facts)));
         Ok(())
     }
 }
 
 impl fmt::Display for DryRun {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let data_dir = absolute(&self.data_dir).unwrap_or_else(|_| self.data_dir.clone());
         // A path or a name must not be able to add a line.
         let mut line =
             |name, text: &str| writeln!(f, "{name}: {}", text.replace(char::is_control, " "));
-        line("decision", &self.action.to_string())?;
-        line("data directory", &data_dir.to_string_lossy())?;
-        line("reason", &self.reason)?;
+        let accepted = self.decision.as_ref().filter(|_| !self.is_refusal());
+        let action = accepted.map_or(Action::Refuse, |(action, _)| *action);
+        line("decision", &action.to_string())?;
+        if let Some(data_dir) = &self.data_dir {
+            let data_dir = absolute(data_dir).unwrap_or_else(|_| data_dir.clone());
+            line("data directory", &data_dir.to_string_lossy())?;
+        }
+        self.refusals.iter().try_for_each(|it| line("reason", it))?;
+        match &self.decision {
+            Some((action, reason)) if self.is_refusal() => {
+                line("otherwise", &format!("{action}: {reason}"))?;
+            }
+            Some((_, reason)) => line("reason", reason)?,
+            None => {}
+        }
         self.warnings.iter().try_for_each(|it| line("warning", it))
     }
 }

@@ -1,34 +1,43 @@
-//! Checks the addresses and TLS files that a start would need, without taking a port. Blocks.
+//! Checks the addresses and files that a start would need, without taking a port. Blocks.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
 
+use quorate_runtime::PeerTls;
 use quorate_runtime::tls::{PemFile, Verifier};
+use rustix::fs::{Access, access};
 
 use crate::config::{ClientTls, Listen, Settings};
 
-/// Skips the certificates of `running`, which the health check `certificate` covers.
-pub(crate) fn check_listeners(next: &Settings, running: Option<&Settings>) -> Result<(), String> {
+/// Returns each address or file that would fail a start. Skips the certificates of `running`, which
+/// the health check `certificate` covers.
+pub(crate) fn problems(next: &Settings, running: Option<&Settings>) -> Vec<String> {
     let for_peers = next.cluster.listen.iter().filter(|_| !next.proxy.is_wanted);
     let listeners = next.listen.iter().chain(&next.listen_metrics);
-    listeners.chain(for_peers).try_for_each(check_address)?;
+    let mut results = Vec::from_iter(listeners.chain(for_peers).map(check_address));
     let tls = |it: &Settings| [it.client_tls.clone(), ClientTls::for_peers(&it.cluster.tls)];
-    for (old, new) in running
-        .map(tls)
-        .unwrap_or_default()
-        .into_iter()
-        .zip(tls(next))
-    {
-        new.iter().filter(|_| new != old).try_for_each(check_tls)?;
+    let old_and_new = (running.map(tls).unwrap_or_default().into_iter()).zip(tls(next));
+    for tls in old_and_new.filter_map(|(old, new)| new.filter(|it| Some(it) != old.as_ref())) {
+        results.extend(tls.pair.as_ref().map(check_pair));
+        results.extend(tls.trusted_ca.as_deref().map(check_ca));
     }
+    let outgoing = next.peer_tls.client_pair.as_ref();
+    let is_new = running.is_none_or(|it| it.peer_tls.client_pair.as_ref() != outgoing);
+    let is_used = next.cluster.tls != PeerTls::SelfMade;
+    results.extend(outgoing.filter(|_| is_new && is_used).map(check_pair));
     let of_clients = next.client_tls.iter().flat_map(|it| &it.revoked);
-    for path in of_clients.chain(&next.peer_tls.crl) {
-        let file = PemFile::read(path)?;
-        for list in file.revocations()? {
-            x509_parser::parse_x509_crl(&list).map_err(|_| file.wrong("not a revocation list"))?;
-        }
-    }
-    Ok(())
+    results.extend(of_clients.chain(&next.peer_tls.crl).map(|it| check_crl(it)));
+    results.extend(next.audit_log_file.as_deref().map(check_writable));
+    let mut problems = Vec::from_iter(results.into_iter().filter_map(Result::err));
+    problems.dedup();
+    problems
+}
+
+pub(crate) fn check_writable(file: &Path) -> Result<(), String> {
+    let directory = file.with_file_name(".");
+    let target = if file.exists() { file } else { &directory };
+    access(target, Access::WRITE_OK).map_err(|error| format!("{}: {error}", file.display()))
 }
 
 fn check_address(listen: &Listen) -> Result<(), String> {
@@ -43,12 +52,18 @@ fn check_address(listen: &Listen) -> Result<(), String> {
     Ok(())
 }
 
-fn check_tls(tls: &ClientTls) -> Result<(), String> {
-    if let Some((cert, key)) = &tls.pair {
-        PemFile::read(cert)?.with_key(&PemFile::read(key)?)?;
-    }
-    if let Some(trusted) = &tls.trusted_ca {
-        Verifier::new(&PemFile::read(trusted)?)?;
+fn check_pair((cert, key): &(PathBuf, PathBuf)) -> Result<(), String> {
+    (PemFile::read(cert)?.with_key(&PemFile::read(key)?)).map(drop)
+}
+
+fn check_ca(path: &Path) -> Result<(), String> {
+    Verifier::new(&PemFile::read(path)?).map(drop)
+}
+
+fn check_crl(path: &Path) -> Result<(), String> {
+    let file = PemFile::read(path)?;
+    for list in file.revocations()? {
+        x509_parser::parse_x509_crl(&list).map_err(|_| file.wrong("not a revocation list"))?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Facts that a member reports to `quoratectl doctor` and that are not replicated state: whether
-//! its flags require client certificates, when it was last backed up, signs of lost data, doubtful
-//! settings, and earlier values of its counters.
+//! its flags require client certificates, when it was last backed up, signs of lost data, and
+//! earlier values of its counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -23,7 +23,7 @@ use super::event_log::EventLog;
 use super::history_span::HistorySpan;
 use super::stuck_clients::StuckClients;
 use super::tls_record::TlsRecord;
-use crate::config::{Listen, Settings};
+use crate::config::{ClientTls, Listen, Settings};
 use crate::sync::lock;
 
 /// The file in the data directory with the cluster ID and the Unix time of the last snapshot that a
@@ -43,10 +43,7 @@ pub(crate) struct HealthInputs {
     /// If `--force-new-cluster` created this cluster: the ID of the cluster that it replaced, and
     /// the v2 index up to which it has that cluster's writes.
     pub(crate) forced_from: Option<(String, u64)>,
-    pub(crate) doubts: Vec<String>,
-    /// The doubts of the backup process, which sets them through `PUT /admin/log`.
-    pub(crate) backup_doubts: Mutex<Vec<String>>,
-    /// The names of its alerts, likewise.
+    /// The names of the backup's alerts, which it sets through `PUT /admin/log`.
     pub(crate) backup_alerts: Mutex<Vec<String>>,
     pub(crate) token_key: Option<String>,
     pub(crate) request_limits: Option<(usize, usize)>,
@@ -74,12 +71,12 @@ impl HealthInputs {
     }
 
     pub(crate) fn load(node: &Node, settings: &Settings) -> Self {
-        // Without `--trusted-ca-file`, a member accepts certificates that anyone can obtain.
-        let has_ca = (settings.client_tls.as_ref()).is_some_and(|tls| tls.trusted_ca.is_some());
+        let asks = settings.client_tls.as_ref().is_some_and(ClientTls::asks);
+        let mut with_keys = settings.listen.iter().filter(|it| it.serves_keys);
         let key = settings.v3.jwt_key.as_ref();
         let key = key.map(|it| it.fingerprint(node.cluster_id()));
         let inputs = Self {
-            requires_certificates: has_ca && settings.listen.iter().all(Listen::is_https),
+            requires_certificates: asks && with_keys.all(Listen::is_https),
             has_peer_certificates: settings.cluster.tls != PeerTls::SelfMade,
             is_in_statefulset: settings.cluster.statefulset.is_some(),
             peer_listen: settings.cluster.listen.clone(),
@@ -87,7 +84,6 @@ impl HealthInputs {
             forced_from: forced_from(&settings.data_dir),
             is_on_tmpfs: is_on_tmpfs(&settings.data_dir)
                 || is_on_tmpfs(&settings.data_dir.join(WAL)),
-            doubts: settings.doubts.clone(),
             token_key: Some(key.unwrap_or_else(|| "none".to_owned())),
             request_limits: Some((settings.value_bytes_max, settings.v3.txn_ops_max)),
             settings: settings.shared_settings.clone(),
@@ -186,8 +182,8 @@ pub(crate) fn history_limit(view: &View) -> String {
         format!("--history-bytes={}", settings.history_bytes)
     } else {
         format!(
-            "--history-age={:?}, or before a restore or swap",
-            settings.history_age
+            "--history-age={}s, or before a restore or swap",
+            settings.history_age.as_secs()
         )
     }
 }

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::StreamExt as _;
 use http::request::Parts;
 use http::{HeaderMap, StatusCode};
 use quorate_core::replica::Impairment;
@@ -273,8 +273,14 @@ async fn invoke(mut reporter: Reporter, mut body: Incoming) -> Reply {
         }
         Handler::BidiStream(handler) => {
             let (api, index) = (Arc::clone(&call.api), call.method);
-            let count = move |request: &Bytes| api.metrics.on_received(index, request.len());
-            let requests = requests::stream(Arc::clone(&call), body).inspect_ok(count);
+            let admit = move |request: Result<Bytes>| {
+                let request = request?;
+                api.metrics.on_received(index, request.len());
+                // Authentication may have been turned off since the stream was opened.
+                let refusal = api.member.auth_requirement.refusal(&api.member.node);
+                refusal.map_or(Ok(request), |it| Err(Status::permission_denied(it)))
+            };
+            let requests = requests::stream(Arc::clone(&call), body).map(admit);
             Ok(handler(call, requests.boxed()))
         }
     };
@@ -316,6 +322,8 @@ async fn check_available(call: &Call, method: &Method) -> Result<()> {
     if call.requires_leader && !api.has_leader() {
         return Err(error::no_leader());
     }
+    let requirement = api.member.auth_requirement.for_call(method.path);
+    (requirement.check(&call.node).await).map_err(Status::permission_denied)?;
     if method.has(KV) && call.node.impairment() == Some(Impairment::Corrupt) {
         // Core would still serve a serializable read from the corrupt data.
         return Err(error::from_request(RequestError::Busy));

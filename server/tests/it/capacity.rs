@@ -79,7 +79,7 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
     assert_eq!(client.put("/v2/keys/big", &value(20_000)).await.status, 201);
     server.signal_and_wait(Signal::KILL);
 
-    let server = Process::start(&data, &["--quota-backend-bytes=10000"]);
+    let server = Process::start(&data, &["--quota-backend-bytes=10000B"]);
     let mut client = Client::connect(server.address).await;
     assert_eq!(client.get("/v2/keys/big").await.status, 200);
     for method in ["PUT", "POST"] {
@@ -106,7 +106,8 @@ async fn above_the_quota_a_member_starts_reads_and_deletes_but_does_not_grow() {
 
 #[tokio::test]
 async fn a_restart_without_the_flag_keeps_the_history_limit() {
-    let mut cluster = Cluster::new(1, &[]);
+    // With a short retention, the age stays as it is too.
+    let mut cluster = Cluster::new(1, &["--auto-compaction-retention=1h"]);
     // The flag equals the limit that a new cluster starts with.
     for flags in [vec!["--history-bytes=512MiB".to_owned()], Vec::new()] {
         cluster.set_flags(0, flags);

@@ -74,8 +74,25 @@ async fn unlisted_sites_reach_no_route_of_a_member_or_a_proxy() {
 }
 
 #[tokio::test]
-async fn cross_site_passwords_are_refused_if_the_browser_may_have_added_them() {
+async fn no_other_site_is_allowed_by_default() {
     let server = TestServer::start(&[]).await;
+    let mut client = server.client().await;
+    for request in ["POST /v2/keys/a", "POST /v3/kv/put", "GET /admin/history"] {
+        assert_eq!(
+            status(&mut client, request, &[FOREIGN]).await,
+            403,
+            "{request}"
+        );
+    }
+    let preflight = client.ask_with("OPTIONS", "/v2/keys/a", &[FOREIGN], "");
+    assert_eq!(preflight.await.header("Access-Control-Allow-Origin"), None);
+    let own = [("Origin", "http://test")];
+    assert_eq!(status(&mut client, "POST /v2/keys/a", &own).await, 201);
+}
+
+#[tokio::test]
+async fn cross_site_passwords_are_refused_if_the_browser_may_have_added_them() {
+    let server = TestServer::start(&["--cors=*"]).await;
     let mut client = server.client().await;
     create_users_and_roles(&mut client).await;
     as_root(&mut client, "PUT", "/v2/auth/enable", "").await;

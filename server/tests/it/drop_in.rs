@@ -54,7 +54,7 @@ fn try_start(
 
 #[test]
 fn an_empty_store_is_not_served_in_place_of_etcds_data() {
-    let systemd_env = [("ETCD_DATA_DIR", "new")];
+    let systemd_env = [("QUORATE_DATA_DIR", "new")];
     let in_image = [
         systemd_env[0],
         ("QUORATE_DEFAULT_ETCD_WORKING_DIR", "volume"),
@@ -214,12 +214,18 @@ fn a_data_directory_that_exists_or_was_chosen_explicitly_is_used() {
     let scratch = Scratch::new();
     fs::create_dir_all(scratch.join("default.etcd/member")).expect("created");
     fs::write(scratch.join("c.yml"), "data-dir: old").expect("written");
-    let (file, systemd_env) = ("--config-file=c.yml", [("ETCD_DATA_DIR", "new")]);
+    let (file, systemd_env) = ("--config-file=c.yml", [("QUORATE_DATA_DIR", "new")]);
     assert_eq!(try_start(&scratch, &[file], &[]), Ok(()));
     let error = try_start(&scratch, &[file], &systemd_env).expect_err("the data is elsewhere");
     assert!(error.contains("old holds quorate data"), "{error}");
     assert_eq!(try_start(&scratch, &[file, "--data-dir=new"], &[]), Ok(()));
     assert_eq!(try_start(&scratch, &[file], &systemd_env), Ok(()));
+    // etcd's variable is ignored beside a file, unless that would leave a member's data behind.
+    let ignored = [("ETCD_DATA_DIR", "unused")];
+    assert_eq!(try_start(&scratch, &[file], &ignored), Ok(()));
+    assert!(!scratch.join("unused").exists());
+    let error = try_start(&scratch, &[file], &[("ETCD_DATA_DIR", "new")]).expect_err("two members");
+    assert_contains(&error, "names the data in new");
 }
 
 #[tokio::test]

@@ -35,6 +35,7 @@ mod released_clusters;
 mod released_data;
 mod repeated_kills;
 mod scenarios;
+mod settings;
 mod start;
 mod step_aside;
 mod support;

@@ -44,8 +44,8 @@ mod released {
         BODY_BYTES_MAX as _, BootstrapMethod as _, ClientTls as _, Cluster as _,
         ETCD_3_5_VERSION as _, ETCD_VERSION as _, Extended as _, Hosts as _, Invocation as _,
         Listen as _, LocalReads as _, LogFormat as _, Options as _, Origins as _, Program as _,
-        ProxyOptions as _, Trust as _, UsageError as _, V3Options as _, doubts as _, parse as _,
-        parse_as as _, parse_members as _,
+        ProxyOptions as _, Trust as _, UsageError as _, V3Options as _, parse as _, parse_as as _,
+        parse_members as _,
     };
     use quorate::gateway::{Invocation as _, Options as _, Source as _, parse as _};
     use quorate::health::is_probe as _;

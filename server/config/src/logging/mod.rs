@@ -18,7 +18,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, fmt as lines, registry, reload};
 
-use crate::systemd::{self, is_journal, with_priority};
+use crate::systemd::{is_journal, with_priority};
 use crate::{LogFormat, LogOptions, LogOutput, Options, Rotation, Settings};
 use file::LogFile;
 pub use queue::DROPPED;
@@ -93,14 +93,7 @@ pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
 /// an output cannot be started.
 pub fn start_with(options: &Options) -> io::Result<(LogLevel, FlushGuard)> {
     let settings = Settings::from(options);
-    let (level, guard) = start_outputs(settings.log_level, settings.log_format, &settings.logs)?;
-    // Doubtful settings reach stderr even if the log does not.
-    if !guard.has_stderr || settings.log_level == "error" {
-        for doubt in &settings.doubts {
-            systemd::print(Level::WARN, format_args!("quorate: warning: {doubt}"));
-        }
-    }
-    Ok((level, guard))
+    start_outputs(settings.log_level, settings.log_format, &settings.logs)
 }
 
 fn open(output: &LogOutput, rotation: Option<Rotation>) -> io::Result<(LogQueue, bool)> {
@@ -140,8 +133,7 @@ fn start_outputs(
         let opened = open(output, options.rotation);
         let is_fallback = opened.is_err();
         let (queue, terminal) = match opened {
-            // Fall back to stderr, because version 0.1.0 ignored `--log-outputs`, and its
-            // configurations must still start.
+            // A log file that cannot be opened is no reason for an outage.
             Err(error) if matches!(output, LogOutput::File(_)) => {
                 failures.push(error);
                 if has_stderr {

@@ -98,8 +98,11 @@ fn a_password_may_contain_anything_and_is_not_shown() {
         "--discovery-user=u",
         "--discovery-password='$HUNTER2:",
     ];
-    let options = options(&with_service(&flags), &[]);
-    assert!(options.warnings.concat().contains("overrides"));
+    let error = parse_args(&flags, &[])
+        .expect_err("two passwords")
+        .to_string();
+    assert!(error.contains("contradicts") && !error.to_lowercase().contains("hunter2"));
+    let options = options(&with_service(&flags[1..]), &[]);
     assert!(!format!("{options:?}").to_lowercase().contains("hunter2"));
     let login = options.cluster.v3_discovery.and_then(|it| it.login);
     assert_eq!(login.expect("a login").password, "'$HUNTER2:");

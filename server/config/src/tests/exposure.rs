@@ -1,73 +1,128 @@
-//! Tests of variables in combination with a configuration file.
+//! Tests of flags and variables in combination with a configuration file.
 
 use super::files::File;
 use super::*;
 
 const TLS: &str = "cert-file: c\nkey-file: k\n";
 const HTTPS: &str = "cert-file: c\nkey-file: k\nlisten-client-urls: https://127.0.0.1:1\n";
-const PEERS: &str = "peer-cert-file: c\npeer-key-file: k\nlisten-peer-urls: https://10.0.0.1:2\n";
+const MUTUAL: &str =
+    "auto-tls: true\ntrusted-ca-file: ca\nlisten-client-urls: https://127.0.0.1:1\n";
+const PEERS: &str = "peer-cert-file: c\npeer-key-file: k\n";
+const MUTUAL_PEERS: &str = "peer-cert-file: c\npeer-key-file: k\npeer-trusted-ca-file: ca\n\
+                            listen-peer-urls: https://10.0.0.1:2\n";
 
-/// Lines of a file, a flag, the value in the file, one that exposes more, and one that does not.
+/// Lines of a file, a flag, a value for it or the default, and a value that exposes more.
 #[rustfmt::skip]
-const CASES: [[&str; 5]; 32] = [
-    [TLS, "listen-client-urls", "https://127.0.0.1:1", "http://0.0.0.0:1", "https://[::1]:2"],
-    [TLS, "listen-client-urls", "https://127.0.0.1:1", "http://127.0.0.1:1", "unixs://a"],
-    [TLS, "listen-client-urls", "https://localhost:1", "https://[::]:1", "https://localhost:2"],
-    [TLS, "listen-client-urls", "", "http://0.0.0.0:1", "https://0.0.0.0:1"],
-    ["", "listen-client-urls", "http://10.0.0.1:1", "http://10.0.0.2:1", "http://127.0.0.1:1"],
-    ["", "listen-client-urls", "unix://a", "http://127.0.0.1:1", "unix://b"],
-    ["bind-addr: 127.0.0.1:1\n", "listen-client-urls", "", "http://0.0.0.0:1", "unix://a"],
-    [HTTPS, "listen-client-http-urls", "", "http://127.0.0.1:2", "https://127.0.0.1:2"],
-    [HTTPS, "listen-metrics-urls", "", "http://0.0.0.0:2", "http://127.0.0.1:2"],
-    ["", "listen-metrics-urls", "http://127.0.0.1:2", "http://0.0.0.0:2", "http://127.0.0.1:3"],
-    ["", "listen-peer-urls", "http://127.0.0.1:2", "http://0.0.0.0:2", "http://localhost:2"],
-    [PEERS, "listen-peer-urls", "", "http://10.0.0.1:2", "https://10.0.0.1:3"],
-    [HTTPS, "advertise-client-urls", "https://a:1", "http://a:1", "https://b:1"],
-    [HTTPS, "client-cert-auth", "true", "false", "1"],
-    [HTTPS, "trusted-ca-file", "a", "b", "a"],
-    [HTTPS, "client-crl-file", "a", "b", "a"],
-    [HTTPS, "client-cert-allowed-hostname", "a", "b", "a"],
-    [HTTPS, "tls-min-version", "TLS1.3", "TLS1.2", "TLS1.3"],
-    [HTTPS, "http3", "false", "true", "0"],
-    [PEERS, "peer-client-cert-auth", "true", "false", "t"],
-    [PEERS, "peer-cert-allowed-cn", "a,b", "a,c", "b"],
-    ["", "cors", "http://a,http://b", "*", "http://B:80"],
-    ["", "cors", "http://a", "http://a,http://b", "http://a"],
-    ["", "host-whitelist", "a,b", "*", "A"],
-    ["", "enable-v2", "false", "true", "0"],
-    ["", "auth-token-ttl", "60", "300", "30"],
-    ["", "proxy", "readonly", "on", "readonly"],
-    ["discovery-token: t\n", "discovery-endpoints", "https://a:1", "a:1", "https://b:1"],
-    ["discovery-token: t\n", "discovery-endpoints", "a:1", "b:1,http://a:1", "b:1"],
-    ["", "discovery-insecure-transport", "false", "true", "0"],
-    ["", "discovery-insecure-skip-tls-verify", "false", "true", "0"],
-    ["", "discovery-cacert", "a", "b", "a"],
+const CASES: [[&str; 4]; 30] = [
+    [TLS, "listen-client-urls", "https://127.0.0.1:1", "http://127.0.0.1:1"],
+    [TLS, "listen-client-urls", "https://localhost:1", "https://[::]:1"],
+    ["", "listen-client-urls", "", "http://0.0.0.0:1"],
+    ["", "listen-client-urls", "http://10.0.0.1:1", "http://0.0.0.0:1"],
+    ["", "listen-client-urls", "unix://a", "http://127.0.0.1:1"],
+    [HTTPS, "listen-client-http-urls", "", "http://127.0.0.1:2"],
+    [HTTPS, "listen-metrics-urls", "", "http://0.0.0.0:2"],
+    ["", "listen-metrics-urls", "http://127.0.0.1:2", "http://0.0.0.0:2"],
+    ["", "listen-peer-urls", "", "http://0.0.0.0:2"],
+    [PEERS, "listen-peer-urls", "https://10.0.0.1:2", "http://10.0.0.1:2"],
+    [HTTPS, "advertise-client-urls", "https://a:1", "http://a:1"],
+    [MUTUAL, "client-cert-auth", "true", "false"],
+    [HTTPS, "trusted-ca-file", "a", "b"],
+    [MUTUAL, "client-crl-file", "a", "b"],
+    [MUTUAL, "client-cert-allowed-hostname", "a", "b"],
+    [HTTPS, "tls-min-version", "TLS1.3", "TLS1.2"],
+    [HTTPS, "http3", "", "true"],
+    [MUTUAL_PEERS, "peer-client-cert-auth", "true", "false"],
+    [MUTUAL_PEERS, "peer-cert-allowed-cn", "a", "a,c"],
+    ["", "cors", "", "*"],
+    ["", "cors", "http://a", "http://a,http://b"],
+    ["", "host-whitelist", "a,b", "*"],
+    ["", "enable-v2", "false", "true"],
+    ["enable-grpc-gateway: false\n", "enable-v2", "", "true"],
+    ["", "auth-token-ttl", "60", "300"],
+    ["", "proxy", "readonly", "on"],
+    ["discovery-token: t\n", "discovery-endpoints", "https://a:1", "a:1"],
+    ["", "discovery-insecure-transport", "false", "true"],
+    ["", "discovery-insecure-skip-tls-verify", "", "true"],
+    ["", "discovery-cacert", "a", "b"],
 ];
 
+fn file_with(lines: &str, flag: &str, value: &str) -> File {
+    File::new("exposure.yml", format!("{lines}{flag}: '{value}'"))
+}
+
+fn variable(prefix: &str, flag: &str) -> String {
+    format!("{prefix}{}", flag.to_ascii_uppercase().replace('-', "_"))
+}
+
 #[test]
-fn a_variable_may_narrow_the_file_but_not_widen_it() {
-    for [lines, flag, in_file, wider, narrower] in CASES {
-        let own = (!in_file.is_empty()).then(|| format!("{flag}: '{in_file}'"));
-        let file = File::new("exposure.yml", lines.to_owned() + &own.unwrap_or_default());
-        for prefix in ["ETCD_", "QUORATE_"] {
-            let variable = format!("{prefix}{}", flag.to_ascii_uppercase().replace('-', "_"));
-            let error = parse_args(&[&file.flag()], &[(&variable, wider)]).expect_err(&variable);
-            let expected = format!("{variable}={wider:?} would expose more");
-            assert!(error.to_string().starts_with(&expected), "{error}");
-            options(&[&file.flag()], &[(&variable, narrower)]);
-            // The command line is deliberate.
-            let line = format!("--{flag}={wider}");
-            options(&[&file.flag(), &line], &[(&variable, wider)]);
+fn nothing_beside_a_file_exposes_more_than_it_does() {
+    for [lines, flag, strict, wider] in CASES {
+        let file = file_with(lines, flag, strict);
+        let file = file.flag();
+        for source in [format!("--{flag}"), variable("QUORATE_", flag)] {
+            let error = parse_line(&format!("{file} {source}={wider}")).expect_err(&source);
+            assert!(error.contains(&format!("{source}={wider:?} ")), "{error}");
+            assert!(
+                error.contains(&format!("set {flag} in the file")),
+                "{error}"
+            );
+            if !strict.is_empty() {
+                parse_line(&format!("{file} {source}={strict}")).expect(&source);
+            }
+        }
+        let etcds = variable("ETCD_", flag);
+        // Another file or host than "a" also excludes something, so such a variable is refused.
+        if wider != "b" && table::find(flag).is_some_and(|it| it.state != State::Own) {
+            let mut given = parse_line(&format!("{file} {etcds}={wider}")).expect(&etcds);
+            assert!(given.warnings.pop().is_some_and(|it| it.contains(&etcds)));
+            let alone = parse_line(&file).expect(flag);
+            assert_eq!(format!("{given:?}"), format!("{alone:?}"));
         }
     }
 }
 
 #[test]
-fn a_variable_may_set_a_flag_that_the_file_omits() {
-    let file = File::new("open.yml", "name: a");
-    let variables = [("ETCD_LISTEN_CLIENT_URLS", "http://0.0.0.0:1")];
-    let given = options(&[&file.flag()], &variables);
-    assert_eq!(given.listen[0].url, "http://0.0.0.0:1");
+fn an_ignored_variable_may_not_restrict_more_than_the_file() {
+    let in_place_of_none = [
+        [HTTPS, "trusted-ca-file", "a", ""],
+        [MUTUAL, "client-cert-auth", "true", ""],
+        [MUTUAL_PEERS, "peer-cert-allowed-cn", "a", ""],
+        ["", "enable-grpc-gateway", "false", ""],
+        ["", "listen-client-urls", "https://0.0.0.0:1", ""],
+    ];
+    let with_values = CASES.into_iter().filter(|case| !case[2].is_empty());
+    for [lines, flag, strict, wider] in with_values.chain(in_place_of_none) {
+        let (file, etcds) = (file_with(lines, flag, wider), variable("ETCD_", flag));
+        let error = parse_line(&format!("{} {etcds}={strict}", file.flag())).expect_err(flag);
+        let expected = format!("{etcds}={strict:?} restricts more");
+        assert!(error.contains(&expected), "{error}");
+    }
+}
+
+#[test]
+fn flags_may_add_to_a_file_but_not_contradict_it() {
+    let text = "force-new-cluster: false\ndata-dir: a\nelection-timeout: 2000\nmax-wals: 1\n\
+                listen-metrics-urls: http://10.0.0.1:1\ninitial-cluster-state: new";
+    let file = File::new("flags.yml", text);
+    let parse = |line| parse_line(&format!("{} {line}", file.flag()));
+    for line in ["--force-new-cluster", "QUORATE_FORCE_NEW_CLUSTER=true"] {
+        assert!(parse(line).expect_err(line).contains("contradicts"));
+    }
+    assert!(
+        !parse("ETCD_FORCE_NEW_CLUSTER=true")
+            .unwrap()
+            .force_new_cluster
+    );
+    for line in [
+        "--data-dir=b --initial-cluster-state=existing",
+        "QUORATE_DATA_DIR=b",
+        "QUORATE_DEFAULT_ELECTION_TIMEOUT=3000",
+        "--listen-metrics-urls=http://127.0.0.1:2",
+        "--election-timeout=2s --force-new-cluster=0 --max-wals=2",
+        "--import-etcd-data --enable-v2=false --listen-client-urls=http://127.0.0.1:0",
+    ] {
+        assert_eq!(parse(line).err(), None, "{line}");
+    }
 }
 
 fn variables(text: &str) -> Vec<(&str, &str)> {
@@ -112,9 +167,8 @@ fn variables_for_an_images_scripts_are_ignored_with_a_warning() {
         ("ETCD_PEER_KEY_FILE_PATH", "ETCD_PEER_KEY_FILE"),
     ] {
         let warnings = options(&[], &[(variable, "true")]).warnings.concat();
-        for part in [variable, "restricts nothing", &format!("set {meant} ")] {
-            assert!(warnings.contains(part), "{warnings}");
-        }
+        let expected = format!("{variable} (not {meant}?)");
+        assert!(warnings.contains(&expected), "{warnings}");
     }
     let warnings = options(&[], &[("ETCD_CLIENT_CERT_AUHT", "false")]).warnings;
     assert!(warnings.concat().contains("ETCD_CLIENT_CERT_AUHT"));

@@ -76,17 +76,30 @@ trusted-ca-file = 'ca.pem'
 }
 
 #[test]
-fn flags_override_the_environment_which_overrides_the_file() {
-    let file = File::new("weight.yml", "name: file\nhistory-events: 7\ncors: x\n");
+fn a_variable_may_name_the_file() {
+    let file = File::new("named.yml", "name: file\n");
     let path = file.0.to_str().expect("UTF-8");
-    let variables = [("ETCD_CONFIG_FILE", path), ("ETCD_CORS", "*")];
-    let given = options(&[], &variables);
-    assert_eq!(given.cluster.name, "file");
-    let variables = [variables[0], variables[1], ("ETCD_NAME", "environment")];
-    assert_eq!(options(&[], &variables).cluster.name, "environment");
-    let given = options(&["--name=line"], &variables);
-    assert_eq!(given.cluster.name, "line");
-    assert_eq!(given.history_events, Some(7));
+    let variables = [("ETCD_CONFIG_FILE", path), ("ETCD_NAME", "environment")];
+    assert_eq!(options(&[], &variables).cluster.name, "file");
+}
+
+#[test]
+fn endless_and_explosive_files_are_refused() {
+    check_error_mentions(&["--config-file=/dev/zero"], "larger than the limit");
+    let level = |n: usize| format!("a{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9));
+    let aliases = format!("a0: &a0 x\n{}", String::from_iter((1..20).map(level)));
+    let long = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a,".repeat(999));
+    for (name, text, expected) in [
+        ("a.yml", "[".repeat(200_000), "opening brackets"),
+        ("a.yml", "{a: \"}\", b: ".repeat(15_000), "opening brackets"),
+        ("a.yml", "- ".repeat(100_000), "recursion limit"),
+        ("a.yml", "---\n".repeat(50_000), "4096 values"),
+        ("a.yml", aliases, "aliases expanded"),
+        ("a.yml", long, "aliases expanded"),
+        ("a.toml", format!("a = {}", "[".repeat(200_000)), "line 1"),
+    ] {
+        check_error_mentions(&[&File::new(name, text).flag()], expected);
+    }
 }
 
 #[test]
@@ -101,6 +114,17 @@ fn mistakes_in_a_file_name_it_and_the_key() {
             "b.yml",
             "peer-transport-security:\n  cret-file: x",
             "FILE: unknown key cret-file in peer-transport-security: did you mean cert-file?",
+        ),
+        (
+            "n.yml",
+            "enable_v2: false",
+            "FILE: unknown key enable_v2: did you mean enable-v2?",
+        ),
+        (
+            "o.yml",
+            "auto-tls: true\nclient-transport-security:\n  auto-tls: false",
+            "FILE has auto-tls, and FILE has auto-tls in client-transport-security with another \
+             value; remove one",
         ),
         ("c.toml", "zzzzzz = 1", "FILE: unknown key zzzzzz"),
         (
@@ -236,6 +260,7 @@ client-transport-security:
 peer-transport-security:
   cert-file: c
   key-file: k
+  trusted-ca-file: ca
   client-cert-auth: true
   peer-client-cert-auth: false
   allowed-cn: [member]
@@ -244,23 +269,12 @@ peer-transport-security:
     let expected = PeerTls::Files {
         cert: "c".into(),
         key: "k".into(),
-        trusted_ca: None,
+        trusted_ca: Some("ca".into()),
         client_cert_auth: true,
         allowed_cn: Some("member".to_owned()),
     };
     assert_eq!(given.cluster.tls, expected);
     assert!(given.warnings.concat().contains("some-future-list"));
-}
-
-#[test]
-fn overriding_the_file_warns_with_both_values() {
-    let file = File::new("override.yml", "name: same\ndata-dir: large-disk\n");
-    let variables = [("ETCD_NAME", "same"), ("ETCD_DATA_DIR", "packaged")];
-    let warnings = options(&[&file.flag()], &variables).warnings;
-    assert_eq!(warnings.len(), 1, "{warnings:?}");
-    for part in ["ETCD_DATA_DIR", "packaged", "large-disk"] {
-        assert!(warnings[0].contains(part), "{warnings:?}");
-    }
 }
 
 #[test]
@@ -305,6 +319,6 @@ peer-transport-security:
         ),
         ("--client-cert-allowed-hostname=a,b", "only one host"),
     ] {
-        check_error_mentions(&[&file.flag(), flag], reason);
+        check_error_mentions(&["--listen-client-urls=http://127.0.0.1:1", flag], reason);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the flags for log outputs and corruption checks.
+//! Tests of the flags for log outputs.
 
 use std::time::Duration;
 
@@ -51,45 +51,5 @@ fn rotation_settings_are_read_only_if_rotation_is_on() {
     assert_eq!(
         options(&["--enable-log-rotation"], &[]).warnings,
         ["ignoring --enable-log-rotation: --log-outputs has no file"]
-    );
-}
-
-#[test]
-fn the_corruption_flags_select_one_check() {
-    let cases: [(&[&str], _, _); 7] = [
-        (&[], false, None),
-        (&["--experimental-compact-hash-check-time=5s"], false, None),
-        (
-            &["--experimental-corrupt-check-time=4h"],
-            false,
-            Some(14_400),
-        ),
-        // A configuration file of etcd has nanoseconds.
-        (&["--corrupt-check-time=3000000000"], false, Some(3)),
-        (
-            &[
-                "--corrupt-check-time=4h",
-                "--experimental-compact-hash-check-enabled",
-            ],
-            false,
-            Some(60),
-        ),
-        (&["--experimental-initial-corrupt-check"], true, None),
-        (
-            &["--feature-gates=InitialCorruptCheck=true,Other=1,CompactHashCheck=true"],
-            true,
-            Some(60),
-        ),
-    ];
-    for (args, at_startup, seconds) in cases {
-        let expected = HashCheckOptions {
-            at_startup,
-            interval: seconds.map(Duration::from_secs),
-        };
-        assert_eq!(options(args, &[]).hash_check, expected, "{args:?}");
-    }
-    check_refused(
-        &["--feature-gates=InitialCorruptCheck"],
-        "--feature-gates: InitialCorruptCheck: expected true or false",
     );
 }

@@ -33,10 +33,9 @@ fn clients_use_tls_for_https_urls() {
         assert_eq!(warnings, "");
     }
     // Configurations that protect less than they appear to cause warnings.
-    let (tls, warnings) = given(&[both, cert, key, "--client-cert-auth"]);
+    let (tls, warnings) = given(&[both, cert, key, ca]);
     assert!(tls.is_some_and(|tls| tls.asks()));
     assert!(warnings.contains("http://0.0.0.0:1"), "{warnings}");
-    assert!(warnings.contains("without --trusted-ca-file"), "{warnings}");
     let unused = "client URLs are http, so the client TLS flags are not used";
     assert_eq!(given(&[cert, key]), (None, unused.to_owned()));
     assert_eq!(given(&["--auto-tls"]), (None, unused.to_owned()));
@@ -66,6 +65,9 @@ fn contradictory_client_tls_flags_are_refused() {
              and in --advertise-client-urls"
         );
         check_refused(&[flag], &expected);
+        if name != "--trusted-ca-file" {
+            check_error_mentions(&[https, "--auto-tls", flag], "set --trusted-ca-file");
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::AutoCompaction::{Periodic, Revisions};
 
-use super::{check_refused, options};
+use super::{check_error_mentions, check_refused, options};
 use crate::V3Options;
 
 fn v3(flags: &[&str]) -> V3Options {
@@ -42,16 +42,11 @@ fn durations_take_etcds_notations() {
         assert_eq!(options.progress_interval.as_millis(), millis, "{text}");
     }
     assert_eq!(v3(&["--auth-token-ttl=7"]).token_ttl.as_secs(), 7);
-    assert_eq!(
-        v3(&["--auth-token=jwt,sign-method=RS256,ttl=10m"])
-            .token_ttl
-            .as_secs(),
-        600
-    );
+    assert_eq!(v3(&["--auth-token=jwt,ttl=10m"]).token_ttl.as_secs(), 600);
 }
 
 #[test]
-fn an_unusable_jwt_key_is_ignored_with_the_reason() {
+fn an_unusable_jwt_key_is_refused_with_the_reason() {
     let directory = concat!("-key=", env!("CARGO_MANIFEST_DIR"), "/../testdata/jwt/");
     for (given, reason) in [
         ("priv-key=rsa.key", "sign-method must be one of RS256, "),
@@ -59,6 +54,8 @@ fn an_unusable_jwt_key_is_ignored_with_the_reason() {
         ("sign-method=RS256", "set priv-key=FILE or pub-key=FILE"),
         ("sign-method=HS256,pub-key=rsa.pub", "needs priv-key=FILE"),
         ("sign-method=RS256,priv-key=missing", "cannot read "),
+        ("sign-method=HS256,priv-key=/dev/zero", "larger than"),
+        ("sign-method=RS256,priv-key=/dev/zero", "larger than"),
         ("sign-method=RS256,priv-key=rsa.pub", "no usable private"),
         ("sign-method=RS256,pub-key=rsa-1024.pub", "2048 to 4096"),
         ("sign-method=ES256,priv-key=p384.key", "needs a P-256 key"),
@@ -70,10 +67,8 @@ fn an_unusable_jwt_key_is_ignored_with_the_reason() {
         ),
     ] {
         let flag = format!("--auth-token=jwt,{}", given.replace("-key=", directory));
-        let options = options(&[&flag], &[]);
-        assert_eq!(options.v3.jwt_key, None, "{given}");
-        let warnings = options.warnings.concat();
-        assert!(warnings.contains(reason), "{given}: {warnings}");
+        let flag = flag.replace(&format!("{directory}/dev"), "-key=/dev");
+        check_error_mentions(&[&flag], reason);
     }
 }
 

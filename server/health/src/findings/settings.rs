@@ -1,5 +1,5 @@
-//! Reports the [doubtful settings](quorate_config::doubts) of the members, the continuous backup
-//! and the quotas, and what must be equal on all members but is not.
+//! Reports rules of `quoratectl limit` that match nothing, and what must be equal on all members
+//! but is not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,33 +15,19 @@ use crate::status::MemberStatus;
 const CLOCK_DIFFERENCE_SECONDS_MAX: u64 = 30;
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
-    let warning = |cause: String, fix: &str| {
-        let fix = Remedy::CorrectSettings.with(fix, "docs/configuration.md#doubtful-settings");
-        Finding::warning("settings", cause, fix)
-    };
-    let (mut findings, mut shared) = (Vec::new(), BTreeSet::new());
-    for (member, status) in survey.running() {
-        findings.extend(status.doubts.iter().map(|doubt| {
-            let cause = format!("on {}, {doubt}", member.label());
-            warning(cause, "correct that, and restart the member").about(member)
-        }));
-        let of_backup = status
-            .backup_doubts
-            .iter()
-            .filter(|_| status.backup_expected);
-        shared.extend(of_backup.map(|doubt| {
-            let cause = format!("in the continuous backup, {doubt}");
-            (cause, "correct that, and restart `quoratectl backup run`")
-        }));
-        // Keys that match, or calls for them, show that a prefix is meant literally.
-        let unused = (status.limits.iter()).filter(|it| it.used_keys.unwrap_or(it.admitted) == 0);
-        let of_rules = unused.filter_map(|rule| doubts::pattern(rule.prefix.as_ref()?));
-        shared.extend(of_rules.map(|doubt| {
-            let cause = format!("in a rule of `quoratectl limit`, {doubt}");
-            (cause, "remove the rule, and set it again")
-        }));
-    }
-    findings.extend(shared.into_iter().map(|(cause, fix)| warning(cause, fix)));
+    // Keys that match, or calls for them, show that a prefix is meant literally.
+    let rules = survey.running().flat_map(|(_, status)| &status.limits);
+    let unused = rules.filter(|it| it.used_keys.unwrap_or(it.admitted) == 0);
+    let patterns = unused.filter_map(|rule| doubts::pattern(rule.prefix.as_ref()?));
+    let mut findings = Vec::from_iter(BTreeSet::from_iter(patterns).into_iter().map(|problem| {
+        let cause = format!("in a rule of `quoratectl limit`, {problem}");
+        let fix = "remove the rule, and set it again";
+        Finding::warning(
+            "settings",
+            cause,
+            Remedy::CorrectSettings.with(fix, "docs/load.md#quotas"),
+        )
+    }));
     let differences = [
         token_keys(survey),
         request_limits(survey),

@@ -104,10 +104,6 @@ pub struct MemberStatus {
     pub limits: Vec<RuleUse>,
     /// Whether the member has recently been unable to read the snapshot that a peer needs.
     pub snapshot_unreadable: bool,
-    /// The warnings about its doubtful settings.
-    pub doubts: Vec<String>,
-    /// Those that the continuous backup has reported about its own.
-    pub backup_doubts: Vec<String>,
     /// The names of the alerts that the continuous backup has reported about itself.
     pub backup_alerts: Vec<String>,
     /// Its `--leader-priority`. This and the following options are `None` in 0.3.0 and earlier.

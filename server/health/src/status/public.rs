@@ -62,8 +62,6 @@ pub fn of(mut status: MemberStatus) -> MemberStatus {
         limits: status.limits,
         peers: status.peers.into_iter().map(link).collect(),
         misplaced_log: status.misplaced_log.map(|_| misplaced),
-        doubts: doubts(&status.doubts),
-        backup_doubts: doubts(&status.backup_doubts),
         recent_errors: status.recent_errors.as_deref().map(errors),
         obstacles: status.obstacles.iter().map(obstacle).collect(),
         stuck_clients: status.stuck_clients.iter().map(stuck_client).collect(),
@@ -90,11 +88,6 @@ fn link(link: PeerLink) -> PeerLink {
         redial_error_kind: link.redial_error_kind,
         tcp_blocked: link.tcp_blocked,
     }
-}
-
-fn doubts(doubts: &[String]) -> Vec<String> {
-    let text = "a setting is doubtful; `quoratectl doctor` names it";
-    Vec::from_iter(doubts.first().map(|_| text.to_owned()))
 }
 
 fn errors(errors: &[LoggedError]) -> Vec<LoggedError> {
@@ -128,7 +121,7 @@ mod tests {
     fn no_private_text_remains() {
         let text = "/private";
         let status = json!({
-            "authEnabled": true, "misplacedLog": [text, text], "doubts": [text], "tokenKey": text,
+            "authEnabled": true, "misplacedLog": [text, text], "tokenKey": text,
             "peers": [{ "error": text, "redialError": text }], "recentErrors": [{ "text": text }],
             "limits": [{ "prefix": text }], "guestRead": [text], "settings": { "cors": text },
             "obstacles": [{ "kind": "start", "detail": text }],

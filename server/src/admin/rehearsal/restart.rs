@@ -12,7 +12,7 @@ use rustix::fs::{Access, access, statvfs};
 
 use crate::config::{LogOutput, Settings};
 use crate::start::Plan;
-use crate::start::resources::check_listeners;
+use crate::start::resources::{self, check_writable};
 
 /// A start, a checkpoint and a snapshot each create files. A volume needs this many free inodes, or
 /// a tenth of its own if that is less.
@@ -64,7 +64,9 @@ impl Restart {
                 }
                 found.extend(self.decided.clone());
             }
-            Some(Err(error)) => found.push(ObstacleKind::Start.with(error.to_string())),
+            Some(Err(error)) => {
+                found.push(ObstacleKind::Start.with(error.to_string().replace('\n', ";")));
+            }
             None => {}
         }
         let error = self
@@ -109,25 +111,20 @@ fn inodes(path: &Path) -> Option<Obstacle> {
 }
 
 fn check_start(running: &Settings, next: &Settings) -> Result<(), String> {
-    check_listeners(next, Some(running))?;
+    if let Some(problem) = resources::problems(next, Some(running)).into_iter().next() {
+        return Err(problem);
+    }
     let logs = next.logs.outputs.iter().filter_map(|it| match it {
         LogOutput::File(path) => Some(path),
         LogOutput::Stderr | LogOutput::Stdout => None,
     });
     // With rotation, a start creates a missing directory.
     logs.filter(|it| next.logs.rotation.is_none() || it.exists())
-        .chain(&next.audit_log_file)
         .try_for_each(|it| check_writable(it))
 }
 
 fn check_executable(file: &Path) -> Result<(), String> {
     access(file, Access::EXEC_OK).map_err(|error| format!("cannot run {}: {error}", file.display()))
-}
-
-fn check_writable(file: &Path) -> Result<(), String> {
-    let directory = file.with_file_name(".");
-    let target = if file.exists() { file } else { &directory };
-    access(target, Access::WRITE_OK).map_err(|error| format!("{}: {error}", file.display()))
 }
 
 /// An edit after which the other members would not find this one, or not recognize it.

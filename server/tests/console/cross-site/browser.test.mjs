@@ -151,7 +151,7 @@ for (const [protocol, flags] of [['h2', []], ['http/1.1', ['--disable-http2']]])
   test(`only the server's own pages use the client certificate over ${protocol}`, async t => {
     const [page, port] = await Promise.all([openBrowser(t, flags), servePages(t)]);
     const origins = [`http://other.test:${port}`, `http://db.test:${port}`];
-    const db = await start(t, TLS);
+    const db = await start(t, [...TLS, '--cors=*']);
     const proxy = await db.startProxy([...TLS, `--cors=${origins[0]}`]);
     async function check({ secure }) {
       // A link from another site still opens the console, whose requests use the certificate.
@@ -172,7 +172,7 @@ for (const [protocol, flags] of [['h2', []], ['http/1.1', ['--disable-http2']]])
 
 test('other sites cannot use a cached password or a cookie, but can send their own', async t => {
   const [page, port] = await Promise.all([openBrowser(t), servePages(t)]);
-  const db = await start(t, []);
+  const db = await start(t, ['--cors=*']);
   await enableAuth(db);
   // quorate never asks for a password, so it takes a reverse proxy to make a browser cache one.
   const front = await listen(t, (incoming, response) => {

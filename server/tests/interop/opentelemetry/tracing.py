@@ -193,17 +193,8 @@ def a_hung_collector_only_loses_spans(server):
             equal(member.stop(signal.SIGTERM), 0)
 
 
-def an_unusable_flag_only_turns_tracing_off(server):
+def an_unusable_variable_only_turns_tracing_off(server):
     collector = Collector()
-    for flag in [
-        "--enable-distributed-tracing=maybe",
-        "--distributed-tracing-address=a b",
-        "--distributed-tracing-sampling-rate=-1",
-    ]:
-        with traced_member(server, collector.port, flag) as member:
-            member.send("GET", "/v2/keys/", headers=dict(parent(1))).ok()
-            equal(member.stop(signal.SIGTERM), 0)
-            assert "tracing is off" in member.output(), member.tail()
     with traced_member(server, collector.port, EXPORTER_OTLP_CLIENT_KEY="/dev/null") as member:
         member.expect("tracing is off")
     equal(collector.spans, [])
@@ -265,6 +256,6 @@ if __name__ == "__main__":
         variables_and_batches_work_as_in_etcd,
         only_temporary_errors_are_retried_and_no_header_is_logged,
         a_hung_collector_only_loses_spans,
-        an_unusable_flag_only_turns_tracing_off,
+        an_unusable_variable_only_turns_tracing_off,
     ]
     run_cases("tracing", cases, argument_parser(__doc__).parse_args().server)

@@ -91,8 +91,7 @@ class Job:
     def __init__(self, stack, binary, name, is_secure):
         self.name, self.is_secure, self.files = name, is_secure, new_directory()
         scheme = "https" if is_secure else "http"
-        flags = [f"--quota-backend-bytes={QUOTA}", "--experimental-corrupt-check-time=500ms"]
-        flags += ["--experimental-initial-corrupt-check"]
+        flags = [f"--quota-backend-bytes={QUOTA}"]
         peers = {f"m{n}": free_url(scheme) for n in range(3)}
         urls = [free_url(scheme) for _ in peers]
         self.etcdctl = ["etcdctl", "--endpoints=" + ",".join(urls), "--command-timeout=60s"]

@@ -1,6 +1,7 @@
 """The cluster that the manual recommends: from `quoratectl init`, with a user for /app/ only."""
 
 import os
+import re
 import ssl
 from pathlib import Path
 
@@ -42,11 +43,8 @@ class ProductionMember(Member):
         command = ["env", "-C", folder, binary, "--config-file=quorate.yaml", *flags]
         if host != address:
             # A member with a host name would listen on the others' addresses too.
-            command += [
-                f"--listen-client-urls=https://{address}:2379",
-                f"--listen-peer-urls=https://{address}:2380",
-                f"--listen-metrics-urls=http://{address}:2381",
-            ]
+            file = folder / "quorate.yaml"
+            file.write_text(re.sub(r"//(0\.0\.0\.0|\[::\]):", f"//{address}:", file.read_text()))
         Server.__init__(self, f"https://{host}:2379", *command)
 
     def send(self, *arguments, **options):

@@ -169,7 +169,7 @@ async fn a_swap_beyond_the_quota_is_refused_with_the_size_that_quorate_counts() 
 
     let directory = copy(&source, ctl.path("etcd"));
     let before = files(&directory);
-    let quota = format!("--quota-backend-bytes={bytes}");
+    let quota = format!("--quota-backend-bytes={bytes}B");
     let advice = "--quota-backend-bytes=1048576";
     let counted = format!("counts {bytes} bytes");
     check_refused(&directory, &[SWAP, &quota], &[&counted, advice]);

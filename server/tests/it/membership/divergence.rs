@@ -9,9 +9,6 @@ use crate::support::exposition::Exposition;
 use crate::support::v3::{b64, post};
 use crate::support::workload::Workload;
 
-/// Makes a member compare state hashes every 100 ms.
-pub(super) const PERIODIC: &str = "--experimental-corrupt-check-time=100ms";
-
 impl Cluster {
     /// How many hash comparisons on `member` had this `result`: `equal` or `different`.
     async fn comparisons(&self, member: usize, result: &str) -> f64 {
@@ -20,10 +17,13 @@ impl Cluster {
         values.iter().sum()
     }
 
-    /// Waits for several more comparisons on `members`, and checks that none has ever differed.
+    /// Waits for further comparisons on `members`, and checks that none has ever differed.
     pub(super) async fn expect_equal_hashes(&self, members: &[usize]) {
+        let mut goals = Vec::new();
         for &member in members {
-            let goal = self.comparisons(member, "equal").await + 5.0;
+            goals.push((member, self.comparisons(member, "equal").await + 2.0));
+        }
+        for (member, goal) in goals {
             let reached = async || self.comparisons(member, "equal").await >= goal;
             self.eventually("more comparisons", reached).await;
             assert!(
@@ -55,40 +55,26 @@ impl Cluster {
 }
 
 /// A running cluster in which member 2 has another value for the key `/k`, and that member's ID.
+/// It has the highest priority, and so leads unless it steps aside.
 async fn start_diverged_cluster() -> (Cluster, String) {
     let mut cluster = Cluster::new(3, &[]);
+    cluster.set_flags(2, vec!["--leader-priority=1".to_owned()]);
     for (member, value) in ["right", "right", "wrong"].into_iter().enumerate() {
         cluster.restore_key(member, "/k", value);
         cluster.run(member);
     }
     let member_id = || async {
-        let (_, body) = cluster.call(2, "kv/put", json!({"key": b64("a")})).await;
+        let (_, body) = cluster.call(2, "maintenance/status", json!({})).await;
         body["header"]["member_id"].as_str().map(str::to_owned)
     };
-    let id = cluster.until("v3 is active", member_id).await;
+    let id = cluster.until("member 2 serves", member_id).await;
     wait_for_value(&cluster, 0, "right").await;
-    wait_for_value(&cluster, 2, "wrong").await;
     (cluster, id)
 }
 
-fn restart_with(cluster: &mut Cluster, member: usize, flag: &str) {
-    cluster.kill(member);
-    cluster.run_with(member, &[flag]);
-}
-
 #[tokio::test]
-async fn a_corrupt_leader_is_named_and_steps_aside_until_it_is_removed() {
-    let (mut cluster, id) = start_diverged_cluster().await;
-    let transfer = || async {
-        let (leader, request) = (cluster.leader().await, json!({"targetID": id}));
-        cluster
-            .call(leader, "maintenance/transfer-leadership", request)
-            .await;
-        (cluster.leader().await == 2).then_some(())
-    };
-    cluster.until("member 2 leads", transfer).await;
-    restart_with(&mut cluster, 0, PERIODIC);
-
+async fn a_corrupt_member_is_named_and_steps_aside_until_it_is_removed() {
+    let (cluster, id) = start_diverged_cluster().await;
     for member in 0..3 {
         let alarms = json!([{"memberID": id, "alarm": "CORRUPT"}]);
         cluster.wait_for_alarms(member, &alarms).await;
@@ -135,11 +121,7 @@ async fn the_initial_check_keeps_a_corrupt_member_from_serving() {
     let (mut cluster, id) = start_diverged_cluster().await;
     // The check is bounded by the wait for a leader, which this prolongs.
     cluster.kill(2);
-    let flags = [
-        "--feature-gates=InitialCorruptCheck=true",
-        "--election-timeout=5000",
-    ];
-    cluster.run_with(2, &flags);
+    cluster.run_with(2, &["--election-timeout=5000"]);
     assert_eq!(cluster.status_of(2, "/v2/keys/k?quorum=false").await, 503);
 
     let alarm = json!({"memberID": id, "alarm": "CORRUPT"});
@@ -157,8 +139,11 @@ async fn the_initial_check_keeps_a_corrupt_member_from_serving() {
 #[tokio::test]
 async fn a_mismatch_between_two_members_blames_neither() {
     let (mut cluster, id) = start_diverged_cluster().await;
-    cluster.kill(1);
-    restart_with(&mut cluster, 0, PERIODIC);
+    // The alarm is not stored, so the two compare anew.
+    (0..3).for_each(|member| cluster.kill(member));
+    for member in [0, 2] {
+        cluster.run(member);
+    }
     for member in [0, 2] {
         cluster
             .wait_for_alarms(member, &json!([{"alarm": "CORRUPT"}]))
@@ -175,7 +160,7 @@ async fn a_mismatch_between_two_members_blames_neither() {
 #[tokio::test]
 #[ignore = "a soak; the `stress` gate runs it"]
 async fn writes_outages_snapshots_and_new_members_raise_no_alarm() {
-    let mut cluster = Cluster::start(3, &[SHORT_LOG, &[PERIODIC]].concat()).await;
+    let mut cluster = Cluster::start(3, SHORT_LOG).await;
     let load = Workload::with_retries(&cluster.addresses());
     cluster.expect_equal_hashes(&[0, 1, 2]).await;
     cluster.kill(2);

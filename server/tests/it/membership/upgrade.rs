@@ -10,7 +10,6 @@ use std::{env, fs};
 use quorate_core::membership::ClusterFormat;
 
 use super::SHORT_LOG;
-use super::divergence::PERIODIC;
 use crate::support::cluster::Cluster;
 use crate::support::ctl::Ctl;
 use crate::support::workload::Workload;
@@ -170,7 +169,7 @@ async fn upgraded_members_compare_hashes_without_disturbing_an_old_one() {
     for member in 0..2 {
         cluster.shut_down(member).await;
         cluster.set_program(member, None);
-        cluster.run_with(member, &[PERIODIC]);
+        cluster.run(member);
         cluster.wait_for_health(member).await;
     }
     cluster.expect_equal_hashes(&[0, 1]).await;

@@ -17,6 +17,15 @@ use crate::support::programs::{ctl_program, server_program};
 
 const FLAGS: &str = "--wal-segment-bytes=1MiB --disk-reserve-bytes=0 --log-format=console";
 
+/// Keys of the configuration from `init` that tests change.
+const IN_FILE: [&str; 5] = [
+    "name",
+    "listen-client-urls",
+    "listen-peer-urls",
+    "initial-advertise-peer-urls",
+    "initial-cluster",
+];
+
 /// Each letter of a `names` argument is a member. Paths are relative to the directory of `init`.
 pub(super) struct Folders {
     running: BTreeMap<char, Process>,
@@ -95,17 +104,25 @@ impl Folders {
         }
     }
 
-    /// The command that starts a member in its folder.
+    /// The command that starts a member in its folder. Flags that would contradict its
+    /// configuration file go into a copy of that file.
     pub(super) fn command(&self, name: char, flags: &str) -> Command {
         let (mut command, folder) = (Command::new(server_program()), self.path(&name.to_string()));
-        command
-            .env_clear()
-            .arg("--config-file")
-            .arg(folder.join("quorate.yaml"));
-        command
-            .args(FLAGS.split(' '))
-            .args(flags.split_whitespace())
-            .current_dir(folder);
+        command.env_clear().args(FLAGS.split(' '));
+        let (mut words, mut edits) = (flags.split_whitespace(), String::new());
+        while let Some(word) = words.next() {
+            match word.strip_prefix("--").filter(|it| IN_FILE.contains(it)) {
+                Some(key) => edits += &format!("{key}: {}\n", words.next().expect("a value")),
+                None => _ = command.arg(word),
+            }
+        }
+        let mut file = folder.join("quorate.yaml");
+        if !edits.is_empty() {
+            let text = fs::read_to_string(&file).expect("a configuration") + &edits;
+            file = self.scratch.join(&format!("{name}.yaml"));
+            fs::write(&file, text).expect("written");
+        }
+        command.arg("--config-file").arg(file).current_dir(folder);
         command
     }
 

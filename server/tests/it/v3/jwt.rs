@@ -136,12 +136,6 @@ async fn a_public_key_only_verifies_and_is_never_a_secret() {
 }
 
 #[tokio::test]
-async fn a_missing_public_key_does_not_allow_logins() {
-    let (_server, guest) = with_public_key("missing.pub").await;
-    assert_refuses_logins(&guest).await;
-}
-
-#[tokio::test]
 async fn a_public_key_accepts_the_logins_of_another_cluster() {
     let issuer = TestServer::start(&[&flag("RS256", "priv-key", "rsa.key")]).await;
     let token = Session::anonymous(issuer.address).enable_auth().await.token;

@@ -50,8 +50,8 @@ fn examine(file: File, limits: Limits) -> std::result::Result<Findings, String> 
     } else {
         found.warn(
             "history",
-            "etcd has never compacted, while quorate drops history after three days",
-            "if a client expects no compaction, raise quorate's --history-age and --history-bytes",
+            "etcd has never compacted, while quorate drops history at its size limit",
+            "if a client expects no compaction, raise quorate's --history-bytes",
         );
     }
     check_space(&inventory, limits, &mut found);
