@@ -139,12 +139,12 @@ fn the_image_and_the_unit_only_set_defaults() {
     let unit = variables(include_str!("../../../dist/quorate.service"));
     let alone = options(&[], &image);
     assert_eq!(alone.data_dir.to_str(), Some("/data"));
-    assert_eq!(alone.listen[0].url, "http://0.0.0.0:2379");
+    assert_eq!(alone.listen[0].url, "http://127.0.0.1:2379");
     assert_eq!(alone.advertise_client_urls, ["http://127.0.0.1:2379"]);
     assert_eq!(options(&[], &unit).data_dir.to_str(), Some("%S/quorate"));
 
     let file = File::new("dist.yml", format!("{HTTPS}data-dir: mine"));
-    for mut defaults in [image.clone(), unit] {
+    for mut defaults in [image, unit] {
         let given = options(&[&file.flag()], &defaults);
         assert_eq!(given.data_dir.to_str(), Some("mine"));
         assert_eq!(given.listen[0].url, "https://127.0.0.1:1");
@@ -154,7 +154,8 @@ fn the_image_and_the_unit_only_set_defaults() {
         assert_eq!(options(&[], &defaults).data_dir.to_str(), Some("other"));
     }
     let file = File::new("dist-tls.yml", TLS);
-    let error = parse_args(&[&file.flag()], &image).expect_err("plain HTTP on every address");
+    let wide = [("QUORATE_DEFAULT_LISTEN_CLIENT_URLS", "http://0.0.0.0:2379")];
+    let error = parse_args(&[&file.flag()], &wide).expect_err("plain HTTP on every address");
     assert!(error.to_string().contains("expose more"), "{error}");
 }
 

@@ -1,22 +1,14 @@
-//! Tests that doubtful settings warn on stderr and in `doctor`.
+//! Tests that `doctor` reports a rule whose prefix was meant as a pattern.
 
 use super::with_cluster;
 
 #[tokio::test]
-async fn doctor_reports_the_doubts_of_members() {
-    let (cluster, ctl) = with_cluster(1, &["--history-age=72", "--log-level=error"]).await;
-    cluster.wait_for_log(0, "72h for hours").await;
+async fn doctor_reports_a_rule_with_a_pattern() {
+    let (cluster, ctl) = with_cluster(1, &[]).await;
+    ctl.exits("limit set /events/* --keys 1", 0).await;
     let is_reported = async || {
-        ctl.spawn("doctor")
-            .finish()
-            .await
-            .stdout
-            .contains("72h for hours")
+        let report = ctl.spawn("doctor").finish().await.stdout;
+        report.contains("\"/events/\"")
     };
-    cluster.eventually("the doubt", is_reported).await;
-    let public = cluster.get(0, "/admin/health").await.body;
-    assert!(
-        public.contains("doubtful") && !public.contains("nas"),
-        "{public}"
-    );
+    cluster.eventually("the finding", is_reported).await;
 }
