@@ -108,8 +108,8 @@ pub struct ExtendedOptions {
     pub force_new_cluster: bool,
     /// `--force-new-cluster-on` names another member, so `replaces_cluster` is meant for that one.
     pub forces_another_member: bool,
-    /// `--replaces-cluster`: the ID of the cluster that this one is or was forced from. Its members
-    /// then stop when they reach this one.
+    /// `--replaces-cluster`: the ID of the cluster that this one is or was forced from. With it, a
+    /// member is forced even if a majority of that cluster runs.
     pub replaces_cluster: Option<u64>,
     /// `--bump-revision`: how far forcing a new cluster raises the index and the revision. By
     /// default, they move beyond any that the old cluster can have issued.

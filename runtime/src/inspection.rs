@@ -13,9 +13,9 @@ use tracing::{info, warn};
 
 use crate::config::{ExtendedOptions, Options};
 use crate::error::StartError;
+use crate::origin::Origin;
 use crate::storage::directory::contents::Contents;
 use crate::storage::directory::state::is_formatted;
-use crate::storage::origin::Origin;
 use crate::transport::probe::{self, Response};
 
 /// Finds out what [`start_with`](crate::start_with) would do. Its methods block.

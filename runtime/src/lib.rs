@@ -67,6 +67,7 @@ mod lifecycle;
 mod mailbox;
 mod metrics;
 mod node;
+mod origin;
 mod prepare;
 mod snapshot;
 mod status;
@@ -106,7 +107,7 @@ pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
 pub use storage::backup_ages::BackupKind;
 #[doc(hidden)]
-pub use storage::directory::contents::{is_in_use, member_in};
+pub use storage::directory::contents::{is_in_use, is_replaced, member_in};
 pub use storage::directory::disk_id;
 pub use storage::directory::offline::{read_maybe_running, read_stopped};
 pub use storage::directory::restore::{RestoreOptions, is_restored, restore, restore_with};

@@ -27,7 +27,7 @@ use crate::cluster::Peers;
 use crate::config::{ExtendedOptions, Options};
 use crate::driver::{Driver, STOP_TIMEOUT, Stopped, policy};
 use crate::error::{Fatal, StartError, StopError};
-use crate::identity::cluster_secret;
+use crate::identity::{Identity, cluster_secret};
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::recovered_auth::RecoveredAuth;
 use crate::mailbox::rules::Rules;
@@ -365,7 +365,7 @@ fn run(
         let layout = (*data_dir).clone();
         // On a thread of its own, because the member must exit even if its disk hangs.
         threads.push(spawn("replaced", shared, move || {
-            if let Err(error) = replaced::mark(&layout, &successor) {
+            if let Err(error) = replaced::mark::<Identity>(&layout, &successor) {
                 error!(%error, "cannot record the replacement; do not start this member again");
             }
             Ok(())

@@ -178,6 +178,14 @@ impl Roster {
     /// Only a current member's key counts. That adds no trust, because any member can already
     /// report another's removal. The ID keeps a forgotten flag from stopping a later cluster.
     fn is_replaced_by(&self, hello: &Handshake) -> bool {
+        // A forced copy of one member may listen at the URL of another.
+        let is_dialed = |node| {
+            let mut own = self.entries.iter().filter_map(|it| it.id);
+            own.any(|id| id == PeerId::new(node, &hello.sender))
+        };
+        if matches!(hello.dialed, Some((_, Some(node))) if !is_dialed(node)) {
+            return false;
+        }
         let names_this_cluster = self
             .cluster
             .as_ref()

@@ -58,6 +58,8 @@ pub enum Decision {
     FinishConversion,
     /// Force a new cluster from a member's data.
     Force,
+    /// Force a new cluster from a copy of a member's data, which competes with no survivor.
+    ForceCopy,
     /// Force the only member of a cluster, which keeps its IDs.
     ForceAlone,
     /// Force a new cluster from a restored backup.
@@ -113,6 +115,14 @@ pub enum Decision {
     CorruptLog,
     /// Refuse to force a second survivor.
     AlreadyForced,
+    /// Refuse to force a member while its cluster has a majority without it.
+    MajorityRuns,
+    /// Refuse `--replaces-cluster` for restored or converted data, which can stop no old member.
+    NothingToReplace,
+    /// Refuse to guess whether etcd's v2 keys are still in use.
+    UndecidedV2Keys,
+    /// Refuse to create data that purging etcd's package would delete.
+    PurgedWithEtcd,
 }
 
 impl Decision {
@@ -125,9 +135,11 @@ impl Decision {
             Self::Join => Action::Join,
             Self::Restore => Action::Restore,
             Self::Convert | Self::FinishConversion => Action::Convert,
-            Self::Force | Self::ForceAlone | Self::ForceRestored | Self::FinishForce => {
-                Action::Force
-            }
+            Self::Force
+            | Self::ForceCopy
+            | Self::ForceAlone
+            | Self::ForceRestored
+            | Self::FinishForce => Action::Force,
             Self::Proxy | Self::StillProxy => Action::Proxy,
             Self::AwaitPods | Self::AwaitPeer | Self::YieldToPeer => Action::Wait,
             Self::Unusable
@@ -148,7 +160,11 @@ impl Decision {
             | Self::MissingForce
             | Self::EmptyLog
             | Self::CorruptLog
-            | Self::AlreadyForced => Action::Refuse,
+            | Self::AlreadyForced
+            | Self::MajorityRuns
+            | Self::NothingToReplace
+            | Self::UndecidedV2Keys
+            | Self::PurgedWithEtcd => Action::Refuse,
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use alloc::string::String;
 
-use super::{Decision, Flags};
+use super::{Decision, Facts};
 
 /// A directory that is or was etcd's.
 #[derive(Clone, Debug, Default)]
@@ -19,6 +19,8 @@ pub struct EtcdDirectory {
     pub conversion: Conversion,
     /// Whether the operator has asked for a conversion, or has restored a snapshot of quorate.
     pub may_convert: bool,
+    /// Whether etcd's files have v2 keys, and the flags do not say whether those are still in use.
+    pub has_undecided_v2_keys: bool,
 }
 
 /// etcd's files, compared with the member's record of them.
@@ -68,10 +70,11 @@ impl EtcdDirectory {
     }
 
     /// `None` leaves the decision to the contents of the data directory.
-    pub(super) fn decide(&self, flags: &Flags) -> Option<Decision> {
+    pub(super) fn decide(&self, facts: &Facts) -> Option<Decision> {
         use Conversion::{Bootstrapping, Converted, Initialized, Joining, Unused};
         use EtcdData::{Absent, Changed, Same};
 
+        let flags = &facts.flags;
         match (self.conversion, self.data) {
             (Unused, Changed) => Some(Decision::EtcdIsNewer),
             // Each side may have writes of its own.
@@ -81,7 +84,20 @@ impl EtcdDirectory {
             // A cluster was formed from this data, which lacks that cluster's later writes.
             (Conversion::Absent, Same) | (Joining, Absent | Same) if flags.is_existing => None,
             (Conversion::Absent | Joining, Same) => Some(Decision::AlreadyConverted),
-            _ => self.may_convert.then_some(Decision::Convert),
+            _ => self.may_convert.then(|| self.convert(facts)),
+        }
+    }
+
+    const fn convert(&self, facts: &Facts) -> Decision {
+        if facts.purged_path.is_some() {
+            Decision::PurgedWithEtcd
+        } else if facts.flags.replaces.is_some() {
+            Decision::NothingToReplace
+        } else if self.has_undecided_v2_keys {
+            // Either guess does harm: it loses live keys, or shows old ones to v3 clients.
+            Decision::UndecidedV2Keys
+        } else {
+            Decision::Convert
         }
     }
 }

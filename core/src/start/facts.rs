@@ -20,6 +20,9 @@ pub struct Facts {
     /// Whether the flags name no client URL, although the last start may have served other
     /// machines. The image of releases up to 0.6.0 did that by default.
     pub lacks_client_urls: bool,
+    /// A directory in which the member would create its data or its log, and which purging Debian's
+    /// `etcd-server` deletes. Data that is already there does not count.
+    pub purged_path: Option<String>,
     /// Gathered for [`Need::Log`](super::Need::Log).
     pub log: Option<Log>,
     /// Gathered for [`Need::Address`](super::Need::Address).

@@ -55,6 +55,9 @@ pub(super) fn decide(facts: &Facts) -> Result<Decision, Need> {
     if directory.obstacle.is_some() {
         return Ok(Decision::Unusable);
     }
+    if facts.purged_path.is_some() {
+        return Ok(Decision::PurgedWithEtcd);
+    }
     if flags.force == Force::Here && flags.awaits_pods {
         return Ok(Decision::AwaitPods);
     }
@@ -92,9 +95,8 @@ fn resume(facts: &Facts) -> Result<Decision, Need> {
     let directory = &facts.directory;
     match newly_named_cluster(facts).filter(|_| facts.flags.force == Force::Off) {
         Some(id) if id == directory.cluster_id => return Ok(Decision::MissingForce),
-        Some(_) if directory.origin.is_none() => return Ok(Decision::WrongCluster),
-        // A forced cluster with a mistyped ID still has the right data, and gets a warning.
-        Some(_) | None => {}
+        Some(_) => return Ok(Decision::WrongCluster),
+        None => {}
     }
     if Provenance::of(facts)?.is_copy() && !facts.log.ok_or(Need::Log)?.is_only_member {
         return Ok(Decision::CopiedDirectory);
@@ -151,11 +153,30 @@ fn force(facts: &Facts) -> Result<Decision, Need> {
     } else if log.is_corrupt {
         Decision::CorruptLog
     } else if named.is_none() && Provenance::of(facts)?.is_copy() {
-        // A rehearsal competes with no survivor.
-        Decision::Force
+        Decision::ForceCopy
+    } else if named.is_none() && !is_transferred_elsewhere(facts) && majority_runs(facts)? {
+        Decision::MajorityRuns
     } else {
         other_survivor(facts)?.unwrap_or(Decision::Force)
     })
+}
+
+/// Whether this may be a copy on another machine. The old members do not dial it, so it stops none.
+fn is_transferred_elsewhere(facts: &Facts) -> bool {
+    facts.directory.last_start.files == Files::Transferred && facts.address == Some(Address::Other)
+}
+
+/// Whether the other voters that respond are a majority. They then have a leader or are about to
+/// elect one, so asking for the leader would only make the result depend on timing.
+fn majority_runs(facts: &Facts) -> Result<bool, Need> {
+    let own_vote = usize::from(facts.log.ok_or(Need::Log)?.is_voter);
+    let voters = peers(facts)?.iter().filter(|it| it.is_voter);
+    // Unrelated clusters can share a token. Releases up to 0.4.0 send no ID.
+    let runs = |it: &&Peer| {
+        it.state == PeerState::SameCluster
+            && (it.cluster_id).is_none_or(|id| id == facts.directory.cluster_id)
+    };
+    Ok(2 * voters.clone().filter(runs).count() > own_vote + voters.count())
 }
 
 /// Keeps two survivors from both being forced, even at the same moment.

@@ -51,8 +51,7 @@ impl Decision {
 
     fn ignored_id(self, facts: &Facts) -> Option<String> {
         let id = facts.flags.replaces?;
-        let keeps_origin = matches!(self.action(), Action::Resume | Action::Restore)
-            || matches!(self, Self::ForceAlone | Self::ForceRestored);
+        let keeps_origin = self.action() == Action::Resume || self == Self::ForceAlone;
         (keeps_origin && facts.directory.origin != Some(id)).then(|| {
             format!("ignoring --replaces-cluster: this cluster was not forced from {id:x}")
         })
@@ -82,7 +81,7 @@ impl Decision {
             Self::Restore => "the data directory was restored, and its cluster has yet to form",
             Self::Convert => &format!("{etcd} holds etcd's data"),
             Self::FinishConversion => &format!("the conversion of {etcd} is unfinished"),
-            Self::Force => &format!(
+            Self::Force | Self::ForceCopy => &format!(
                 "--force-new-cluster: this member leaves cluster {cluster:x}, and keeps its data"
             ),
             Self::ForceAlone => {
@@ -155,8 +154,8 @@ impl Decision {
             ),
             Self::WrongCluster => &format!(
                 "it belongs to cluster {cluster:x}, but --replaces-cluster names {:x}; nothing was \
-                 changed. Check the ID and --data-dir. If this cluster was restored from that one, \
-                 remove the flag: only a forced cluster can stop the old members",
+                 changed. Check the ID and --data-dir. If the recovery is already done, remove \
+                 that flag",
                 facts.flags.replaces.unwrap_or_default()
             ),
             Self::MissingForce => &format!(
@@ -171,6 +170,29 @@ impl Decision {
                  writes. Remove --force-new-cluster here now, or it takes effect once that member \
                  is down. To join its cluster, {REJOIN}",
                 peer_in(facts, PeerState::ForcedCluster)
+            ),
+            Self::MajorityRuns => &format!(
+                "a majority of cluster {cluster:x} runs without this member, including the one at \
+                 {}, so nothing needs to be recovered. Remove --force-new-cluster now, or it takes \
+                 effect once that majority is down. Only to give up the writes that this member \
+                 lacks, stop the other members, and then start it with the flag",
+                peer_in(facts, PeerState::SameCluster)
+            ),
+            Self::NothingToReplace => {
+                "--replaces-cluster has no effect on restored or converted data, because only a \
+                 forced survivor can stop the old members. Stop them yourself, and then remove \
+                 that flag"
+            }
+            Self::UndecidedV2Keys => &format!(
+                "etcd's data in {etcd} has v2 keys, which v3 clients would see too. If etcd still \
+                 served them, set --enable-v2=true on every member to keep them. If it did not, \
+                 set --enable-v2=false to leave them out"
+            ),
+            Self::PurgedWithEtcd => &format!(
+                "refusing to create data in {}, because purging Debian's package etcd-server \
+                 deletes /var/lib/etcd. Stop the service, move any data that is there to a \
+                 directory such as /var/lib/quorate, and name that in --data-dir or --wal-dir",
+                facts.purged_path.as_deref().unwrap_or_default()
             ),
         };
         text.to_string()

@@ -10,6 +10,7 @@
 //! | `new_member` | The rules for a directory that has not been part of a cluster |
 //! | `member` | The rules for one that has, and so for recoveries and copies |
 //! | `etcd` | The rules for etcd's data |
+//! | `survivor` | The rule for two forced survivors that meet later |
 //! | `message` | The reason of each decision, and the advice of each refusal |
 //!
 //! # Promises
@@ -21,7 +22,12 @@
 //! * `--force-new-cluster` takes effect, or is left over from the last start of the same member, or
 //!   stops the start.
 //! * A directory that is known to be a copy never joins the cluster that it came from.
-//! * Of the survivors of one cluster that can reach each other, at most one is forced.
+//! * Of the survivors of one cluster that can reach each other, at most one is forced. Of two
+//!   that meet later, one stops, unless both clusters have regrown.
+//! * A member is not forced out of a cluster whose majority responds, unless `--replaces-cluster`
+//!   names that cluster. A copy at another address can be forced.
+//! * A new `--replaces-cluster` names the right cluster, or stops the start.
+//! * No data is created where removing a package would delete it.
 //! * The advice of a refusal is safe even if a supervisor restarts the member between its steps.
 
 mod decision;
@@ -30,6 +36,7 @@ mod facts;
 mod member;
 mod message;
 mod new_member;
+mod survivor;
 
 pub use decision::{Action, Decision, Need};
 pub use etcd::{Conversion, EtcdData, EtcdDirectory};
@@ -37,6 +44,7 @@ pub use facts::{
     Address, Directory, Facts, Files, Flags, Force, LastStart, Log, OtherData, OtherKind, Peer,
     PeerState, Permit, Replacement, Stage,
 };
+pub use survivor::Standing;
 
 /// Decides how to start.
 ///
@@ -50,7 +58,7 @@ pub fn decide(facts: &Facts) -> Result<Decision, Need> {
     if flags.is_proxy {
         return Ok(Decision::Proxy);
     }
-    if let Some(decision) = facts.etcd.as_ref().and_then(|it| it.decide(flags)) {
+    if let Some(decision) = facts.etcd.as_ref().and_then(|it| it.decide(facts)) {
         return Ok(decision);
     }
     match directory.stage {

@@ -18,6 +18,12 @@ pub(super) fn decide(facts: &Facts) -> Result<Decision, Need> {
     if directory.obstacle.is_some() && !may_become_proxy {
         return Ok(Decision::Unusable);
     }
+    if facts.purged_path.is_some() {
+        return Ok(Decision::PurgedWithEtcd);
+    }
+    if is_restored && flags.replaces.is_some() {
+        return Ok(Decision::NothingToReplace);
+    }
     Ok(if flags.awaits_pods {
         Decision::AwaitPods
     } else if is_forced_restore {

@@ -19,9 +19,10 @@ use crate::identity::Identity;
 use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
 use crate::metrics::Metrics;
+use crate::origin::Origin;
 use crate::storage::directory::DataDir;
 use crate::storage::force_new;
-use crate::storage::origin::Origin;
+use crate::storage::former::Former;
 use crate::storage::recovery::{RecoveredState, recover};
 use crate::transport::{Arrival, Predecessor, Receiver, StartingPort};
 use crate::util::clock::Clock;
@@ -70,21 +71,19 @@ pub(crate) fn initialize_and_recover(
             let enrollment = data_dir.enrollment(&context.identity)?;
             force_new::force_alone(data_dir, enrollment, options, extended)?;
         }
-        Decision::Force | Decision::FinishForce => {
+        Decision::Force | Decision::ForceCopy | Decision::FinishForce => {
             let enrollment = data_dir.enrollment(&context.identity)?;
             let me = context
                 .configured_self()
                 .unwrap_or_else(|_| enrollment.me.clone());
-            force_new::force_new_cluster(data_dir, enrollment, me, options, extended)?;
+            let is_copy = decision == Decision::ForceCopy;
+            force_new::force_new_cluster(data_dir, enrollment, me, is_copy, options, extended)?;
         }
         _ => unreachable!("{decision:?} starts no member"),
     }
     let enrollment = data_dir.enrollment(&context.identity)?;
     let mut peers = peers.unwrap_or_else(|| Peers::new(context, enrollment.me.clone()));
-    peers.set_predecessor(predecessor(
-        &enrollment.bootstrap,
-        extended.replaces_cluster,
-    ));
+    peers.set_predecessor(predecessor(context, &enrollment.bootstrap));
     let recovered = recover(data_dir, enrollment, options)?;
     let format = recovered.membership.format();
     if format > peers.format_max() {
@@ -96,12 +95,15 @@ pub(crate) fn initialize_and_recover(
     Ok(Some((recovered, peers)))
 }
 
-fn predecessor(bootstrap: &BootstrapRecord, replaces: Option<u64>) -> Option<Predecessor> {
+fn predecessor(context: &StartContext<'_>, bootstrap: &BootstrapRecord) -> Option<Predecessor> {
     let id = Origin::of_token(&bootstrap.token)?.cluster;
-    if replaces == Some(id) {
-        info!("members of cluster {id:x} stop when they reach the initial member of this one");
+    if bootstrap.names(context.identity.disk) {
+        info!("members of cluster {id:x} stop when they reach this member at its old peer URL");
     }
-    Some(Predecessor::new(id, replaces))
+    let is_named = context.extended.replaces_cluster == Some(id);
+    let former = Former::load(context.data_dir, bootstrap);
+    let former = former.map(|it| (it.standing, it.members));
+    Some(Predecessor::new(id, is_named, former))
 }
 
 impl StartContext<'_> {

@@ -120,15 +120,15 @@ impl Peers {
     pub(crate) fn listen_if_needed(&mut self, membership: &Membership) -> Result<(), StartError> {
         let has_others = membership.members().len() > 1 || !membership.removed().is_empty();
         let predecessor = self.options.predecessor.as_ref();
-        let has_notice = predecessor.and_then(Predecessor::notice).is_some();
-        if self.transport.is_none() && (has_others || has_notice) {
+        let is_named = predecessor.is_some_and(Predecessor::is_named);
+        if self.transport.is_none() && (has_others || is_named) {
             self.listen(BTreeMap::new())?;
         } else if predecessor.is_some()
             && self.starting_port.is_some()
-            // The port then serves only a health check, which must not prevent a recovery.
+            // A copy may be forced beside its original, which then has the port.
             && let Err(error) = self.listen(BTreeMap::new())
         {
-            warn!(%error, "cannot notice whether the old cluster still runs");
+            warn!(%error, "cannot stop the members of the old cluster; stop them yourself");
         }
         self.starting_port = None;
         Ok(())

@@ -19,9 +19,10 @@ use quorate_core::{BootstrapRecord, BootstrapState, DiskId};
 use quorate_storage::disk::{Disk, FileSystem as _};
 use quorate_storage::files::Directory;
 use quorate_storage::layout::{
-    FORCED, HISTORY, INCOMING, LAST_START, Layout, VERSION, WAL, is_storage_name,
+    FORCED, HISTORY, IDENTITY, INCOMING, LAST_START, Layout, VERSION, WAL, is_storage_name,
 };
 use quorate_storage::os::Os;
+use quorate_storage::replaced;
 use quorate_storage::tables::Tables;
 use tracing::{info, warn};
 
@@ -32,10 +33,10 @@ use crate::identity::{Identity, seed};
 const LOCK: &str = "lock";
 const RESTORED: &str = "pending-restore";
 const FORMATTING: &str = "formatting";
-const IDENTITY: &str = "identity";
 pub(super) const BOOTSTRAP: &str = "birth";
 pub(super) const TICKET: &str = "ticket";
 pub(super) const FORCE_NEW: &str = "force-new-cluster";
+pub(super) const FORMER: &str = "former";
 pub(super) const TIMES: &str = "times";
 const FIXTURES: &str = "fixtures";
 
@@ -95,7 +96,7 @@ impl DataDir {
     }
 
     pub(crate) fn identity(&self) -> Result<(Identity, BootstrapState), StartError> {
-        let identity: Identity = self.load(IDENTITY)?;
+        let identity: Identity = replaced::identity(self)?;
         let state: BootstrapState = self.load(BOOTSTRAP)?;
         if identity.public_key().is_none() {
             return Err(Damage::new(&self.path().join(IDENTITY), None, "not a key pair").into());
@@ -285,6 +286,7 @@ fn is_reserved_name(name: &str) -> bool {
         TICKET,
         FORCE_NEW,
         FORCED,
+        FORMER,
         LAST_START,
         FIXTURES,
         RESTORED,

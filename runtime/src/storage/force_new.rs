@@ -17,18 +17,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::Store;
 use quorate_core::{BootstrapRecord, LogId, MemberIdentity, Write};
-use quorate_storage::history;
-use quorate_storage::layout::{REPLACED, wal_error};
+use quorate_storage::layout::wal_error;
+use quorate_storage::{history, replaced};
 use tracing::{info, warn};
 
 use super::directory::state::bootstrap_token;
 use super::directory::{DataDir, FORCE_NEW, TICKET};
 use super::enrollment::Enrollment;
+use super::former::Former;
 use super::local_state::last_write;
-use super::origin::{Origin, forced_token};
 use super::recovery::{RecoveredState, recover};
 use crate::config::{ExtendedOptions, Options};
 use crate::error::StartError;
+use crate::identity::Identity;
+use crate::origin::{Origin, forced_token};
 
 /// How far a successor's revision may be ahead of the clock. Each time that it is forced again
 /// adds about three hours' worth, and its clock may be fast.
@@ -48,15 +50,17 @@ pub(crate) fn force_restored(data_dir: &DataDir, me: MemberIdentity) -> Result<(
     Ok(())
 }
 
-/// Makes `me` the only member of a new cluster with this directory's data.
+/// Makes `me` the only member of a new cluster with this directory's data. A copy does not look
+/// for other survivors afterwards.
 pub(crate) fn force_new_cluster(
     data_dir: &DataDir,
     enrollment: Enrollment,
     me: MemberIdentity,
+    is_copy: bool,
     options: &Options,
     extended: &ExtendedOptions,
 ) -> Result<(), StartError> {
-    let is_going_back = data_dir.has(REPLACED)?;
+    let is_going_back = replaced::read::<Identity>(data_dir)?.is_some();
     let unseen = if is_going_back {
         // The successor has jumped ahead from its survivor's last write, which may be any time ago.
         UNIX_EPOCH..SystemTime::now() + SUCCESSOR_LEAD
@@ -84,13 +88,18 @@ pub(crate) fn force_new_cluster(
     }
     let record: BootstrapRecord = data_dir.load(FORCE_NEW)?;
     let cluster = format!("{:x}", record.cluster_id());
+    // Before the checkpoint, which forgets the old members.
+    if !is_copy && Former::load(data_dir, &record).is_none() {
+        let old = &state.opening.birth;
+        Former::new(data_dir, old, &state.membership, &record, options).store(data_dir)?;
+    }
     advance(&mut state, unseen, bump);
     state.opening.store.detach_from_cluster();
     let applied = checkpoint(data_dir, state)?;
     data_dir.set_initialized(record)?;
     // The ticket with which this member joined the old cluster, if any, is obsolete.
     data_dir.remove_file(TICKET)?;
-    data_dir.remove_file(REPLACED)?;
+    replaced::clear::<Identity>(data_dir)?;
     data_dir.remove_file(FORCE_NEW)?;
     warn!(
         cluster,

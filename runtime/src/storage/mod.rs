@@ -5,7 +5,7 @@ pub(crate) mod backup_ages;
 pub(crate) mod directory;
 pub(crate) mod enrollment;
 pub(crate) mod force_new;
+pub(crate) mod former;
 pub(crate) mod local_state;
-pub(crate) mod origin;
 pub(crate) mod recovery;
 pub(crate) mod times;

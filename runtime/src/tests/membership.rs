@@ -270,12 +270,13 @@ async fn a_force_flag_left_in_place_does_not_split_the_regrown_cluster() {
     a.extended.force_new_cluster = true;
     a.start().await;
     let b = a.add(Host::new("b")).await;
+    let regrown = b.node().cluster_id();
     // A start without the flag makes it effective again.
     for (is_set, stays) in [(true, true), (false, true), (true, false)] {
         a.kill().await;
         a.extended.force_new_cluster = is_set;
         a.start().await;
-        assert_eq!(a.node().cluster_id() == b.node().cluster_id(), stays);
+        assert_eq!(a.node().cluster_id() == regrown, stays);
         a.wait_for_key("/first").await;
     }
 }

@@ -95,7 +95,10 @@ impl Network {
         let addressee = hello.extension.as_ref().and_then(|extension| extension.to);
         let mut handshake = Handshake::new(hello.sender.clone(), hello.token.clone());
         handshake.cluster = hello.cluster;
-        handshake.replaces = hello.lineage.and_then(|it| it.replaces);
+        // The lineage names only the latest of the clusters that the sender has replaced.
+        let own_id = self.cluster.get().map(|it| it.bootstrap.cluster_id());
+        let is_listed = |id: &u64| hello.standing.iter().any(|it| it.replaced.contains(id));
+        handshake.replaces = (own_id.filter(is_listed)).or_else(|| hello.lineage?.replaces);
         handshake.node = hello.node();
         handshake.formats = formats(hello.formats);
         handshake.is_joining = hello.is_joining();

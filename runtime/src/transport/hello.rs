@@ -1,7 +1,7 @@
 //! The handshake in which each side of a connection proves its identity with a signed hello.
 //!
 //! ```text
-//! stream kind: u8 | length: u32 | hello, extension, lineage: postcard | signature: 64 bytes
+//! stream kind: u8 | length: u32 | hello and its later parts: postcard | signature: 64 bytes
 //! ```
 //!
 //! The signature covers the hello, its sender's role and the TLS exporter, which is unique to the
@@ -10,6 +10,7 @@
 
 use quinn::{Connection, RecvStream, SendStream};
 use quorate_core::membership::ClusterFormat;
+use quorate_core::start::Standing;
 use quorate_core::{MemberIdentity, NodeId};
 use ring::signature::{ED25519, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
@@ -63,6 +64,9 @@ pub(super) struct Hello {
     /// Encoded after the extension, by initialized members from protocol version 7 on.
     #[serde(skip)]
     pub(super) lineage: Option<Lineage>,
+    /// Encoded after the lineage, by a forced survivor. Releases up to 0.6.0 ignore it.
+    #[serde(skip)]
+    pub(super) standing: Option<Standing>,
 }
 
 /// The fields by which a forced cluster and the one that it came from recognize each other.
@@ -96,10 +100,15 @@ impl Hello {
     }
 
     fn encode(&self) -> postcard::Result<Vec<u8>> {
-        match (&self.extension, &self.lineage) {
-            (Some(extension), Some(lineage)) => postcard::to_allocvec(&(self, extension, lineage)),
-            (Some(extension), None) => postcard::to_allocvec(&(self, extension)),
-            (None, _) => postcard::to_allocvec(self),
+        match (&self.extension, &self.lineage, &self.standing) {
+            (Some(extension), Some(lineage), Some(standing)) => {
+                postcard::to_allocvec(&(self, extension, lineage, standing))
+            }
+            (Some(extension), Some(lineage), None) => {
+                postcard::to_allocvec(&(self, extension, lineage))
+            }
+            (Some(extension), None, _) => postcard::to_allocvec(&(self, extension)),
+            (None, ..) => postcard::to_allocvec(self),
         }
     }
 }
@@ -245,8 +254,13 @@ fn parse(bytes: &[u8]) -> Result<Hello, Failure> {
     }
     let (extension, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
     hello.extension = Some(extension);
+    if rest.is_empty() {
+        return Ok(hello);
+    }
+    let (lineage, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
+    hello.lineage = Some(lineage);
     if !rest.is_empty() {
-        hello.lineage = Some(postcard::from_bytes(rest).map_err(malformed)?);
+        hello.standing = Some(postcard::from_bytes(rest).map_err(malformed)?);
     }
     Ok(hello)
 }
@@ -273,6 +287,7 @@ mod tests {
             to: Some("b".to_owned()),
             extension: None,
             lineage: None,
+            standing: None,
         }
     }
 
@@ -311,17 +326,23 @@ mod tests {
     }
 
     #[test]
-    fn the_lineage_is_invisible_to_earlier_decoders() {
+    fn the_lineage_and_the_standing_are_invisible_to_earlier_decoders() {
         let extended = Hello {
             extension: Some(Extension::default()),
             lineage: Some(Lineage {
                 cluster_id: 2,
                 replaces: Some(1),
             }),
+            standing: Some(Standing::default()),
             ..hello()
         };
         let bytes = extended.encode().expect("the value encodes");
+        let lineage = extended.lineage.expect("it was just set");
         assert_eq!(parse(&bytes), Ok(extended));
+        assert_eq!(
+            postcard::from_bytes(&bytes),
+            Ok((hello(), Extension::default(), lineage))
+        );
         assert_eq!(
             postcard::from_bytes(&bytes),
             Ok((hello(), Extension::default()))

@@ -348,6 +348,9 @@ impl Transport {
         for endpoint in &self.endpoints {
             thread.spawn(endpoint::accept_loop(Arc::clone(network), endpoint.clone()));
         }
+        for member in network.predecessor.iter().flat_map(Predecessor::members) {
+            network.spawn(predecessor::watch(Arc::clone(network), member.clone()));
+        }
         if network.credentials.are_files() {
             thread.spawn(endpoint::reload_tls_loop(
                 Arc::clone(network),

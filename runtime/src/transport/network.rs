@@ -141,6 +141,8 @@ impl Network {
         let secret = self.roster().state.secret();
         let cluster = self.cluster.get();
         let id = cluster.map(|cluster| PeerId::new(cluster.node, &self.me));
+        // Only a member that dials this one gets the notice, so a copy elsewhere stops none.
+        let predecessor = self.predecessor.as_ref().filter(|_| to.is_none());
         Hello {
             protocol: Versions::PROTOCOL,
             formats: self.formats(),
@@ -158,8 +160,9 @@ impl Network {
             }),
             lineage: cluster.map(|cluster| Lineage {
                 cluster_id: cluster.bootstrap.cluster_id(),
-                replaces: self.predecessor.as_ref().and_then(Predecessor::notice),
+                replaces: predecessor.map(Predecessor::cluster_id),
             }),
+            standing: cluster.and(predecessor).and_then(|it| it.standing(self)),
         }
     }
 

@@ -35,7 +35,7 @@ use crate::util::lock;
 
 /// Precedes the status in a hello's token. A real token comes from a command-line flag, which
 /// cannot contain a zero byte.
-const STATUS_PREFIX: &str = "\0status:";
+pub(super) const STATUS_PREFIX: &str = "\0status:";
 
 /// How long a transfer may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -255,6 +255,7 @@ impl Shared {
             to: None,
             extension: None,
             lineage: None,
+            standing: None,
         }
     }
 

@@ -4,13 +4,14 @@
 //! lock           locked while a process uses the directory
 //! version        the format; written last, so a directory without it is unformatted
 //! pending-restore  replaces `version` between a restore and the end of bootstrap
-//! identity       the disk ID and the member's key pair
+//! identity       the disk ID and the member's key pair; later also the contents of `replaced`
 //! birth          the bootstrap record, and whether this member is initialized
 //! ticket         the ID and first membership of a member that joined later
 //! force-new-cluster  present while `--force-new-cluster` changes the directory
 //! forced         present if the last start had `--force-new-cluster`
 //! last-start     where and how the member last started, by which a copy is recognized
 //! replaced       present once another cluster has replaced this one; prevents a start
+//! former         on a forced survivor: the clusters that it has replaced, and their members
 //! CURRENT        the current generation of tables
 //! purged         the log index of the last purge that this member has finished
 //! tables.<gen>/  the table store: the last checkpoint
@@ -60,6 +61,8 @@ pub const HISTORY: &str = "history";
 pub const INCOMING: &str = "incoming";
 /// Says that the last start had `--force-new-cluster`. An operator may delete it.
 pub const FORCED: &str = "forced";
+/// The file that has the member's disk ID and key pair.
+pub const IDENTITY: &str = "identity";
 /// Names the cluster that has replaced this one.
 pub const REPLACED: &str = "replaced";
 /// Says where and how the member last started. An operator may delete it.
@@ -72,7 +75,7 @@ const BACKUP_LOG: &str = "backup-log";
 
 /// The files that a running member replaces only to repair them. Once all are gone, so is the
 /// directory.
-const ANCHORS: [&str; 3] = ["lock", "identity", "birth"];
+const ANCHORS: [&str; 3] = ["lock", IDENTITY, "birth"];
 /// No small file is larger than this.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 
@@ -282,6 +285,18 @@ impl Layout {
         match postcard::take_from_bytes(&body) {
             Ok((value, [])) => Ok(value),
             Ok(_) | Err(_) => Err(malformed().into()),
+        }
+    }
+
+    /// Reads the small file `name`, in which a second value may follow the first.
+    pub fn load_with_trailer<T, U>(&self, name: &str) -> Result<(T, Option<U>), StartError>
+    where
+        T: for<'a> Deserialize<'a>,
+        U: for<'a> Deserialize<'a>,
+    {
+        match self.load(name) {
+            Ok(value) => Ok((value, None)),
+            Err(_) => (self.load(name)).map(|(value, trailer)| (value, Some(trailer))),
         }
     }
 

@@ -42,6 +42,8 @@ pub struct Bypassed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EtcdData {
     pub converts: bool,
+    /// `--enable-v2`, if it is given. It says whether etcd's v2 keys are still in use.
+    pub keeps_v2_keys: Option<bool>,
     /// The directory that etcd would have used, if that is not the data directory.
     pub default_dir: Option<PathBuf>,
     pub wal_dir: Option<PathBuf>,
@@ -51,6 +53,7 @@ impl EtcdData {
     pub(super) fn new(flags: &Flags) -> Result<Self, UsageError> {
         let mut data = Self {
             converts: flags.is_on("import-etcd-data"),
+            keeps_v2_keys: (flags.is_given("enable-v2")).then(|| flags.is_on("enable-v2")),
             default_dir: default_dir(flags),
             wal_dir: flags.path("wal-dir"),
         };

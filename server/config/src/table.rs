@@ -213,8 +213,8 @@ const CLUSTERING: &[Flag] = &[
         "Set --force-new-cluster only on the member with this name, for members that share their \
          flags."),
     flag(Own, "replaces-cluster", "ID", "",
-        "With or after --force-new-cluster: stop each member of the old cluster, which has this \
-         hexadecimal ID, when it reaches this one. They keep their data."),
+        "With --force-new-cluster: replace the cluster with this hexadecimal ID, even if its \
+         majority runs or this member's last start was forced too. Any other ID is refused."),
     flag(Own, "bump-revision", "N", "",
         "How far --force-new-cluster raises the revision and the v2 index. Choose more than the \
          number of lost writes [beyond any that was issued, which needs more than 32 bits]."),

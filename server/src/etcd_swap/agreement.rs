@@ -32,6 +32,9 @@ pub(super) struct EtcdCopy {
     pub(super) revision: i64,
     pub(super) v2_index: u64,
     pub(super) auth_revision: u64,
+    /// Whether etcd's v2 keys were converted, if it had any.
+    #[serde(default)]
+    pub(super) keeps_v2_keys: Option<bool>,
     /// A hash of all records, without password hashes.
     pub(super) hash: String,
     /// The size that counts toward the quota.
@@ -106,6 +109,8 @@ impl EtcdCopy {
             Some("they belong to different etcd clusters")
         } else if self.is_unused_restore != newest.is_unused_restore {
             Some("only one of them was restored from a snapshot")
+        } else if (self.keeps_v2_keys.zip(newest.keeps_v2_keys)).is_some_and(|(a, b)| a != b) {
+            Some("only one of them has the v2 keys, so set the same --enable-v2 on all")
         } else if self.committed > newest.last_entry.1 {
             Some("the newer log lacks entries that the older one has committed")
         } else if self.last_entry == newest.last_entry && is_comparable && self.hash != newest.hash

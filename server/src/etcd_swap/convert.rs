@@ -69,10 +69,16 @@ impl Converter {
         })))
     }
 
-    /// The description of an earlier conversion, if there is one. Older releases did not write it.
+    /// The description of an earlier conversion, unless `--enable-v2` has changed since. Older
+    /// releases did not write it.
     pub(super) fn load(&self) -> Option<Converted> {
         let text = fs::read(self.0.path.join(CONVERTED).join(DESCRIPTION)).ok()?;
-        serde_json::from_slice(&text).ok()
+        let converted: Converted = serde_json::from_slice(&text).ok()?;
+        let wanted = self.0.settings.etcd_data.keeps_v2_keys;
+        let choices = converted.copy.keeps_v2_keys.zip(wanted);
+        choices
+            .is_none_or(|(then, now)| then == now)
+            .then_some(converted)
     }
 
     pub(super) async fn convert(&self) -> Result<Converted, String> {
@@ -93,8 +99,8 @@ impl Converter {
         &self,
         copy: &EtcdCopy,
     ) -> Result<impl Iterator<Item = Vec<u8>> + Send + use<>, String> {
-        let clock = copy.assumed_clock;
-        let source = self.run(move |it| Ok(read(&it.path, &it.settings, clock)?));
+        let copy = copy.clone();
+        let source = self.run(move |it| Ok(read(&it.path, &it.settings, Some(&copy))?));
         let contents = source.await?.contents;
         // The receiver notices missing records by their hash.
         let records = contents.records.map_while(|record| {
@@ -132,6 +138,11 @@ impl Converter {
 impl Directory {
     fn convert(&self) -> Result<Converted, Box<dyn Error>> {
         let source = read(&self.path, &self.settings, None)?;
+        let keeps_v2_keys = self.settings.etcd_data.keeps_v2_keys;
+        // The decision has checked this, but etcd may still have been running then.
+        if source.has_v2_keys && keeps_v2_keys.is_none() {
+            return Err("it has v2 keys; set --enable-v2=true to keep them, or =false".into());
+        }
         for warning in &source.contents.warnings {
             warn!("{warning}");
         }
@@ -166,6 +177,7 @@ impl Directory {
                 revision: source.revision,
                 v2_index: header.index,
                 auth_revision: source.auth_revision,
+                keeps_v2_keys: keeps_v2_keys.filter(|_| source.has_v2_keys),
                 hash: String::new(),
                 live_bytes: 0,
                 members,
@@ -308,16 +320,19 @@ impl Directory {
     }
 }
 
-/// Reads etcd's whole log, since etcd may have acknowledged any entry in it.
+/// Reads etcd's whole log, since etcd may have acknowledged any entry in it. With `earlier`, it
+/// repeats the reading that made that copy.
 pub(super) fn read(
     etcd_dir: &Path,
     settings: &Settings,
-    clock: Option<i64>,
+    earlier: Option<&EtcdCopy>,
 ) -> Result<DataDir, String> {
     let mut read_options = ReadOptions::default();
     read_options.wal_dir = settings.etcd_data.wal_dir.clone();
     read_options.pauses_ttls = true;
-    read_options.clock = clock;
+    read_options.clock = earlier.and_then(|it| it.assumed_clock);
+    let keeps_v2_keys = earlier.map_or(settings.etcd_data.keeps_v2_keys, |it| it.keeps_v2_keys);
+    read_options.omits_v2_keys = keeps_v2_keys == Some(false);
     etcd::read_data_dir(etcd_dir, &read_options, |_| {})
 }
 

@@ -138,6 +138,11 @@ fn inspect_etcd(etcd_dir: &Path, settings: &Settings) -> Result<Option<Found>, U
             && settings.cluster.statefulset.is_none()
             && etcd::is_own_snapshot(etcd_dir)
             && etcd::is_unused_restore(etcd_dir, flags.wal_dir.as_deref());
+    // Reading etcd's log takes time, so only a start that may convert it does.
+    facts.has_undecided_v2_keys = facts.may_convert
+        && facts.data == EtcdData::Changed
+        && flags.keeps_v2_keys.is_none()
+        && etcd::has_v2_keys(etcd_dir, flags.wal_dir.as_deref());
     let stored = stored.as_ref().filter(|_| provisional.is_none());
     let is_existing = !settings.cluster.may_format;
     Ok(facts.hosts_member(is_existing).then(|| Found {

@@ -9,10 +9,14 @@ mod permit;
 pub(crate) mod resources;
 mod runtime_options;
 
+use std::path::Path;
+
 use quorate_backup::etcd::DIRECTORY_BACKUP;
 use quorate_core::start::{self, Action, Decision, Stage};
 use quorate_runtime::{DirectoryState, Inspection, StartError, is_formatted};
+use quorate_storage::layout::WAL;
 
+use crate::config::doubts::purged_with_etcd;
 use crate::config::{BootstrapMethod, Settings, UsageError};
 use crate::etcd_swap::{self, Found};
 pub(crate) use loopback::record_loopback;
@@ -65,6 +69,7 @@ impl Plan {
         if backup.exists() && !is_formatted(&given.data_dir) {
             facts.directory.backup_file = Some(backup.display().to_string());
         }
+        facts.purged_path = purged_path(&settings);
         let is_empty = matches!(facts.directory.stage, Stage::Empty | Stage::Bootstrapping);
         if is_empty && etcd.data_dir().is_none() && !settings.proxy.is_wanted {
             facts.other_data = other_data::find(&settings);
@@ -111,10 +116,27 @@ impl Plan {
             | Decision::EtcdIsNewer
             | Decision::EtcdDiverged
             | Decision::AlreadyConverted
+            | Decision::UndecidedV2Keys
+            | Decision::PurgedWithEtcd
             | Decision::DataElsewhere => {
                 UsageError::new(decision.explain(&self.inspection.facts)).into()
             }
             _ => self.inspection.into_error(decision).into(),
         }
     }
+}
+
+/// See [`start::Facts::purged_path`]. A member whose files are already there keeps starting.
+fn purged_path(settings: &Settings) -> Option<String> {
+    let is_purged = |path: &Path| purged_with_etcd(path).is_some();
+    let (data_dir, log) = (&settings.data_dir, settings.data_dir.join(WAL));
+    let wal_dir = settings.wal_dir.as_ref();
+    let created = if is_formatted(data_dir) {
+        Vec::from_iter(wal_dir.filter(|_| !is_purged(&log)))
+    } else {
+        // The operator may have prepared the log's directory as a link.
+        Vec::from_iter([data_dir, &log].into_iter().chain(wal_dir))
+    };
+    let found = created.into_iter().find(|it| is_purged(it));
+    found.map(|it| it.display().to_string())
 }

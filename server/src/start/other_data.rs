@@ -6,8 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf, absolute};
 
 use quorate_core::start::{OtherData, OtherKind, Permit};
-use quorate_runtime::{ExtendedOptions, Inspection, Options, log_owners, member_in};
-use quorate_storage::layout::REPLACED;
+use quorate_runtime::{ExtendedOptions, Inspection, Options, is_replaced, log_owners, member_in};
 use quorate_util::files;
 use tracing::debug;
 
@@ -86,7 +85,7 @@ fn contents(bypassed: &Bypassed) -> Option<OtherKind> {
         return Some(OtherKind::Etcd);
     }
     if holds_member(path) && !bypassed.is_deliberate {
-        return Some(match path.join(REPLACED).exists() {
+        return Some(match is_replaced(path) {
             true => OtherKind::Replaced,
             false => OtherKind::Quorate,
         });
@@ -106,7 +105,7 @@ fn replaced_neighbor(settings: &Settings, own: &Path) -> Option<PathBuf> {
     let places = entries
         .take(NEIGHBORS_MAX)
         .flat_map(|it| [it.path(), it.path().join(name)]);
-    let mut replaced = places.filter(|it| it.join(REPLACED).exists() && may_have_moved(it));
+    let mut replaced = places.filter(|it| is_replaced(it) && may_have_moved(it));
     replaced.find(|path| {
         member_in(path).is_some_and(|it| {
             it.name == cluster.name

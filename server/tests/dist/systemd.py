@@ -294,16 +294,17 @@ def swap_from_etcd_server(machine):
     machine.check("etcd", "etcd again", "quorate")
 
 
-def data_in_etcds_directory_is_reported(machine):
+def new_data_in_etcds_directory_is_refused(machine):
     machine.reset("new")
     machine.sh("""
         dpkg --install etcd-server*.deb; systemctl disable --now etcd
         chown quorate /var/lib/etcd
-        echo QUORATE_DATA_DIR=/var/lib/etcd/other >/etc/default/quorate; systemctl start quorate
+        echo QUORATE_DATA_DIR=/var/lib/etcd/other >/etc/default/quorate
     """)
-    doctor = run(machine.programs / "quoratectl", "--endpoints", URL, "doctor", succeeds=None)
-    for output in doctor.stdout, machine.sh("journalctl --unit quorate"):
-        assert "etcd-server" in output, output
+    machine.sh("systemctl start quorate", succeeds=False)
+    output = machine.sh("systemctl stop quorate; journalctl --unit quorate")
+    assert "package etcd-server deletes" in output, output
+    machine.sh("test ! -e /var/lib/etcd/other")
 
 
 CASES = [
@@ -314,7 +315,7 @@ CASES = [
     cluster_with_tls,
     two_disks_through_a_reboot_and_power_cuts,
     swap_from_etcd_server,
-    data_in_etcds_directory_is_reported,
+    new_data_in_etcds_directory_is_refused,
     upgrade_the_package_and_go_back,
     a_refused_setting_fails_the_upgrade,
     upgrade_the_tarball,

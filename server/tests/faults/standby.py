@@ -192,21 +192,22 @@ def a_site_that_was_down_stops_after_its_start(server, link):
     with Sites(server, link) as sites:
         for name in FIRST:
             sites[name].stop()
-        sites.force(f"--replaces-cluster={sites.id}")
+        sites.force()
         for name in FIRST:
             sites[name].start()
         sites.await_notice([*FIRST, "b2", "b3"])
 
 
-def forcing_a_live_learner_without_the_id_stops_nothing(server, link):
+def a_live_learner_is_not_forced_without_the_id(server, link):
     with Sites(server, link) as sites:
         term = sites["a1"].call("maintenance/status")["raftTerm"]
-        sites.force()
+        sites["b1"].stop(signal.SIGTERM)
+        sites["b1"].start("--force-new-cluster")
+        equal(sites["b1"].child.wait(STOP_SECONDS_MAX), 1)
+        sites["b1"].expect("a majority of cluster")
         for name in [*FIRST, "b2", "b3"]:
-            sites[name].expect("cluster ID mismatch")
             sites[name].call("kv/put", key=b64(name))
             equal(sites[name].call("maintenance/status")["raftTerm"], term)
-        assert "the old cluster still runs" in sites.ctl("doctor", succeeds=False).stdout
 
 
 def a_small_third_voter_supplies_missed_writes(server, _link):
@@ -231,7 +232,7 @@ if __name__ == "__main__":
         a_learner_that_is_down_lags_and_prevents_a_switchover,
         a_site_that_was_cut_off_stops_and_keeps_its_writes,
         a_site_that_was_down_stops_after_its_start,
-        forcing_a_live_learner_without_the_id_stops_nothing,
+        a_live_learner_is_not_forced_without_the_id,
         a_small_third_voter_supplies_missed_writes,
     ]
     run_cases("standby", cases, options.server, Link())

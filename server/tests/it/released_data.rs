@@ -88,17 +88,22 @@ async fn check_emergency(release: &str) {
     assert!(renewed.contains("b, root"), "{renewed}");
 
     check_refused(&replaced, &[], &["started by \"b\", has replaced"]);
-    fs::remove_file(replaced.join("replaced")).expect("a file");
-    for directory in [replaced, forced] {
-        let server = Process::start(&directory, &[]);
+    let mut flags = Vec::new();
+    for directory in [forced, replaced] {
+        let server = Process::start(
+            &directory,
+            &Vec::from_iter(flags.iter().map(String::as_str)),
+        );
         let mut client = Client::connect(server.address).await;
         assert_eq!(client.get("/v2/keys/kept").await.field("value"), "yes");
-        let has_learner = client
-            .get("/v2/members")
-            .await
-            .body
-            .contains("\"isLearner\":true");
-        assert_eq!(has_learner, directory.ends_with("a.quorate"));
+        let members = client.get("/v2/members").await;
+        assert_eq!(members.body.matches("peerURLs").count(), 1);
+        // The replaced member goes back, by replacing its successor.
+        let id = members.header("X-Etcd-Cluster-Id").expect("the header");
+        flags = vec![
+            "--force-new-cluster".to_owned(),
+            format!("--replaces-cluster={id}"),
+        ];
         let events = client.get("/admin/events").await.body;
         assert!(events.contains("(learner)"), "{events}");
     }

@@ -3,7 +3,7 @@
 
 use quorate_core::start::{
     Action, Address, Conversion, Decision, EtcdData, EtcdDirectory, Facts, Files, Force, Log, Need,
-    OtherData, OtherKind, Peer, PeerState, Permit, Replacement, Stage, decide,
+    OtherData, OtherKind, Peer, PeerState, Permit, Replacement, Stage, Standing, decide,
 };
 
 /// Cluster IDs.
@@ -92,6 +92,7 @@ fn directory(stages: &[Stage]) -> Vec<Axis> {
         axis([None, Some("obstacle".to_owned())], |it, to| {
             it.directory.obstacle = to
         }),
+        axis([None, Some(String::new())], |it, to| it.purged_path = to),
     ]
 }
 
@@ -204,7 +205,9 @@ fn check_new_member(facts: &Facts, decision: Decision) -> Option<&'static str> {
         .other_data
         .iter()
         .any(|it| it.kind != OtherKind::Replaced);
-    let is_innocent = is_restored || !needs_data && !has_evidence;
+    let is_innocent = is_restored && flags.replaces.is_none() || !needs_data && !has_evidence;
+    let is_usable = directory.obstacle.is_none() && facts.purged_path.is_none();
+    let starts_member = !matches!(action, Action::Proxy | Action::Wait | Action::Refuse);
     if action == Action::Bootstrap && (needs_data || has_evidence) {
         Some("an empty store")
     } else if action == Action::Join && (has_current_data || directory.stage != Stage::Empty) {
@@ -215,7 +218,11 @@ fn check_new_member(facts: &Facts, decision: Decision) -> Option<&'static str> {
         Some("an ignored flag")
     } else if action == Action::Force && !(is_restored && flags.force == Force::Here) {
         Some("an unrequested recovery")
-    } else if action == Action::Refuse && is_innocent && directory.obstacle.is_none() {
+    } else if starts_member && is_restored && flags.replaces.is_some() {
+        Some("an ignored ID")
+    } else if starts_member && facts.purged_path.is_some() {
+        Some("data that a purge deletes")
+    } else if action == Action::Refuse && is_innocent && is_usable {
         Some("a needless refusal")
     } else {
         None
@@ -235,7 +242,8 @@ fn check_member(facts: &Facts, decision: Decision) -> Option<&'static str> {
     let is_alone = facts.log.is_some_and(|it| it.is_only_member);
     let is_sound = directory.stage == Stage::Initialized
         && directory.replacement.is_none()
-        && directory.obstacle.is_none();
+        && directory.obstacle.is_none()
+        && facts.purged_path.is_none();
     let has_same_flags = flags.replaces == last.replaces && is_forced == last.had_force;
     let is_new_emergency = flags.replaces == Some(OWN)
         && last.replaces.is_none()
@@ -249,6 +257,7 @@ fn check_member(facts: &Facts, decision: Decision) -> Option<&'static str> {
     let is_rehearsal = is_copy && flags.replaces.is_none();
     let replaceable = directory.replacement.as_ref().map_or(OWN, |_| SUCCESSOR);
     let is_fresh_force = action == Action::Force && directory.stage != Stage::Forcing;
+    let leaves_cluster = matches!(decision, Decision::Force | Decision::ForceCopy);
 
     if !matches!(
         action,
@@ -268,10 +277,9 @@ fn check_member(facts: &Facts, decision: Decision) -> Option<&'static str> {
         Some("an ignored emergency")
     } else if is_fresh_force && (!is_forced || is_sound && has_same_flags && !is_copy) {
         Some("an unrequested recovery")
-    } else if decision == Decision::Force && flags.replaces.unwrap_or(OWN) != replaceable {
+    } else if leaves_cluster && flags.replaces.unwrap_or(OWN) != replaceable {
         Some("a recovery of the wrong cluster")
-    } else if decision == Decision::Force && facts.log.is_none_or(|it| it.is_empty || it.is_corrupt)
-    {
+    } else if leaves_cluster && facts.log.is_none_or(|it| it.is_empty || it.is_corrupt) {
         Some("a recovery without data")
     } else if action == Action::Force && may_have_rival && !is_alone && !is_rehearsal {
         Some("a second forced survivor")
@@ -287,19 +295,49 @@ fn check_member(facts: &Facts, decision: Decision) -> Option<&'static str> {
     }
 }
 
+/// The promises about the cluster that a start leaves or names.
+fn check_old_cluster(facts: &Facts, decision: Decision) -> Option<&'static str> {
+    let (flags, directory) = (&facts.flags, &facts.directory);
+    let last = &directory.last_start;
+    // The two other voters are a majority, whether or not this member votes.
+    let may_have_majority =
+        (facts.peers.iter().flatten()).all(|it| it.state == PeerState::SameCluster);
+    let may_be_copy = facts.address == Some(Address::Original)
+        || facts.address == Some(Address::Other) && last.files != Files::Same;
+    let is_new_id = flags.replaces.is_some()
+        && ![last.replaces, directory.origin].contains(&flags.replaces)
+        && !last.is_estimated
+        && flags.force != Force::Elsewhere;
+    let is_unnamed = flags.replaces.is_none();
+    if decision == Decision::Force && is_unnamed && may_have_majority && !may_be_copy {
+        Some("a recovery beside a running majority")
+    } else if decision == Decision::ForceCopy && !may_be_copy {
+        Some("a survivor that ignores other survivors")
+    } else if decision == Decision::MajorityRuns && !(is_unnamed && may_have_majority) {
+        Some("a refused recovery")
+    } else if decision.action() == Action::Resume && is_new_id {
+        Some("an ignored ID")
+    } else {
+        None
+    }
+}
+
 const NEW: [Stage; 3] = [Stage::Empty, Stage::Bootstrapping, Stage::Restored];
 const INITIALIZED: [Stage; 2] = [Stage::Initialized, Stage::Forcing];
 
 #[test]
 fn every_start_of_a_new_member_keeps_the_promises() {
     let axes = [recovery_flags(), directory(&NEW), first_start()];
-    assert_eq!(check_all(axes, check_new_member), 11);
+    assert_eq!(check_all(axes, check_new_member), 13);
 }
 
 #[test]
 fn every_start_of_an_initialized_member_keeps_the_promises() {
     let axes = [recovery_flags(), directory(&INITIALIZED), past()];
-    assert_eq!(check_all(axes, check_member), 17);
+    let check: Check = |facts, decision| {
+        check_member(facts, decision).or_else(|| check_old_cluster(facts, decision))
+    };
+    assert_eq!(check_all(axes, check), 20);
 }
 
 #[test]
@@ -357,6 +395,7 @@ fn changed_data_of_etcd_is_never_ignored_and_a_used_conversion_never_replaced() 
             |it, to| etcd(it).data = to,
         ),
         axis(BOTH, |it, to| etcd(it).may_convert = to),
+        axis(BOTH, |it, to| etcd(it).has_undecided_v2_keys = to),
         axis(BOTH, |it, to| it.flags.is_existing = to),
         axis(BOTH, |it, to| it.flags.is_proxy = to),
         axis([None, Some(String::new())], |it, to| {
@@ -367,12 +406,21 @@ fn changed_data_of_etcd_is_never_ignored_and_a_used_conversion_never_replaced() 
         let (decision, mut without) = (decide(facts), facts.clone());
         let etcd = without.etcd.take().unwrap();
         let is_used = matches!(etcd.conversion, Initialized | Unused);
+        let is_convertible = etcd.may_convert && !is_used && etcd.data != EtcdData::Same;
         let is_right = match decision {
             _ if facts.directory.backup_file.is_some() => {
                 decision == Ok(Decision::UnrestoredBackup)
             }
             _ if facts.flags.is_proxy => decision == Ok(Decision::Proxy),
-            Ok(Decision::Convert) => etcd.may_convert && !is_used && etcd.data != EtcdData::Same,
+            Ok(Decision::Convert) => {
+                let is_clear = !etcd.has_undecided_v2_keys
+                    && facts.purged_path.is_none()
+                    && facts.flags.replaces.is_none();
+                is_clear && is_convertible
+            }
+            Ok(Decision::UndecidedV2Keys) => is_convertible && etcd.has_undecided_v2_keys,
+            Ok(Decision::PurgedWithEtcd) if is_convertible => facts.purged_path.is_some(),
+            Ok(Decision::NothingToReplace) if is_convertible => facts.flags.replaces.is_some(),
             Ok(Decision::FinishConversion) => etcd.conversion == Converted,
             Ok(Decision::EtcdIsNewer | Decision::EtcdDiverged) => etcd.data == EtcdData::Changed,
             Ok(Decision::AlreadyConverted) => !facts.flags.is_existing && !is_used,
@@ -384,4 +432,35 @@ fn changed_data_of_etcd_is_never_ignored_and_a_used_conversion_never_replaced() 
         };
         assert!(is_right, "{decision:?} for {facts:#?}");
     });
+}
+
+#[test]
+fn of_two_survivors_exactly_one_stops_unless_both_have_regrown() {
+    let standings = (0..8).map(|bits| {
+        let mut standing = Standing::default();
+        (standing.has_regrown, standing.has_moved) = (bits & 1 != 0, bits & 2 != 0);
+        (standing.index, standing.replaced) = (bits >> 2, vec![ORIGIN]);
+        standing
+    });
+    for own in standings.clone() {
+        assert!(!own.yields_to(OWN, ORIGIN, None), "to its predecessor");
+        assert_eq!(own.yields_to(OWN, UNRELATED, None), !own.has_regrown);
+        for mut other in standings.clone() {
+            let stops = |other: &Standing| {
+                let is_own = own.yields_to(OWN, UNRELATED, Some(other));
+                (is_own, other.yields_to(UNRELATED, OWN, Some(&own)))
+            };
+            let expected = match (own.has_regrown, other.has_regrown) {
+                (true, true) => (false, false),
+                (true, false) => (false, true),
+                (false, true) => (true, false),
+                _ if own.has_moved != other.has_moved => (own.has_moved, other.has_moved),
+                _ => (own.index <= other.index, own.index > other.index),
+            };
+            assert_eq!(stops(&other), expected, "{own:?} and {other:?}");
+            // The operator has gone back to the other's data.
+            other.replaced.push(OWN);
+            assert_eq!(stops(&other), (!own.has_regrown, false));
+        }
+    }
 }

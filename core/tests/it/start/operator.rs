@@ -2,11 +2,11 @@
 //! restarts members between any two steps.
 
 use quorate_core::rng::Rng;
-use quorate_core::start::{Address, Decision, Facts, Files, Permit, Stage};
+use quorate_core::start::{Address, Decision, Facts, Files, PeerState, Permit, Stage};
 
 use super::sites::{Disk, Fault, HOSTS, RecoveryFlags, SITE_SIZE, Sites};
 
-const SEEDS: u64 = 500;
+const SEEDS: u64 = 3000;
 const ACTIONS_PER_SEED: usize = 60;
 
 type Outcome = Result<(), Fault>;
@@ -45,6 +45,7 @@ impl Operator {
 
     fn supervise(&mut self) -> Outcome {
         self.sites.deliver_notices();
+        self.sites.meet_survivors()?;
         for host in 0..HOSTS {
             if !self.sites.hosts[host].is_running && self.flip() {
                 self.sites.start(host)?;
@@ -165,6 +166,13 @@ impl Operator {
     }
 }
 
+fn hide_peers(facts: &mut Facts, state: PeerState) {
+    let peers = facts.peers.iter_mut().flatten();
+    for peer in peers.filter(|it| it.state == state) {
+        peer.state = PeerState::Absent;
+    }
+}
+
 fn site_of(host: usize) -> impl Iterator<Item = usize> {
     (0..HOSTS).filter(move |it| it / SITE_SIZE == host / SITE_SIZE)
 }
@@ -184,6 +192,9 @@ fn no_sequence_of_operator_actions_breaks_a_promise() {
         Decision::CopiedDirectory,
         Decision::AmbiguousForce,
         Decision::AlreadyForced,
+        Decision::MajorityRuns,
+        Decision::NothingToReplace,
+        Decision::WrongCluster,
     ] {
         assert!(decisions.contains(&expected), "{expected:?} never occurs");
     }
@@ -214,9 +225,10 @@ fn the_model_finds_each_fault_once_its_fix_is_removed() {
         }
     });
     finds(Fault::TwoSurvivors, |it| {
-        if it.flags.permit != Permit::Granted {
-            it.peers = Some(Vec::new());
-        }
+        hide_peers(it, PeerState::ForcedCluster);
+    });
+    finds(Fault::ForcedBesideMajority, |it| {
+        hide_peers(it, PeerState::SameCluster);
     });
     finds(Fault::RevisionFell, |it| it.directory.replacement = None);
 }

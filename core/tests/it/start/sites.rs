@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::start::{
     Action, Address, Decision, Facts, Files, Force, Log, OtherData, OtherKind, Peer, PeerState,
-    Permit, Replacement, Stage, decide,
+    Permit, Replacement, Stage, Standing, decide,
 };
 
 pub(super) const HOSTS: usize = 6;
@@ -19,6 +19,7 @@ pub(super) enum Fault {
     IgnoredEmergency,
     UnrequestedRecovery,
     TwoSurvivors,
+    ForcedBesideMajority,
     RevisionFell,
     NeedlessRefusal,
 }
@@ -55,6 +56,8 @@ pub(super) struct Host {
 
 pub(super) struct Cluster {
     origin: Option<u64>,
+    /// The host that was forced.
+    survivor: Option<usize>,
     pub(super) members: BTreeSet<usize>,
 }
 
@@ -94,7 +97,15 @@ impl Sites {
             self.clusters.len() as u64 + 1,
             members.into_iter().collect(),
         );
-        self.clusters.insert(id, Cluster { origin, members });
+        let survivor = origin.and(BTreeSet::first(&members).copied());
+        self.clusters.insert(
+            id,
+            Cluster {
+                origin,
+                survivor,
+                members,
+            },
+        );
         id
     }
 
@@ -118,6 +129,9 @@ impl Sites {
             (Action::Force, _) if !host.wants_recovery => return Err(Fault::UnrequestedRecovery),
             (_, Decision::ForceAlone) => Some(disk.cluster),
             (Action::Force, _) if self.reaches_successor(index) => return Err(Fault::TwoSurvivors),
+            (Action::Force, _) if flags.replaces.is_none() && self.reaches_majority(index) => {
+                return Err(Fault::ForcedBesideMajority);
+            }
             (Action::Force, _) => {
                 let origin = flags.replaces.unwrap_or(disk.cluster);
                 Some(self.add_cluster(Some(origin), [index]))
@@ -192,14 +206,46 @@ impl Sites {
     /// Stops each member that reaches the survivor which has replaced its cluster.
     pub(super) fn deliver_notices(&mut self) {
         for index in 0..HOSTS {
-            let old = Some(self.hosts[index].disk.cluster);
-            let sender = self.reachable_peers(index).into_iter().find(|it| {
-                it.last_flags.replaces == old && self.clusters[&it.cluster].origin == old
-            });
-            let host = &mut self.hosts[index];
-            if let Some(sender) = sender.filter(|_| host.is_running) {
-                (host.disk.replaced_by, host.is_running) = (Some(sender.cluster), false);
+            let old = self.hosts[index].disk.cluster;
+            let listed = self
+                .clusters
+                .get(&old)
+                .into_iter()
+                .flat_map(|it| &it.members);
+            let reached = listed.filter(|&&it| self.reaches(index, it));
+            let mut survivors = reached.filter_map(|&it| self.standing(it));
+            if let Some((successor, _)) = survivors.find(|(_, it)| it.replaced.contains(&old)) {
+                self.replace(index, successor);
             }
+        }
+    }
+
+    /// Lets every two survivors of one cluster query each other, at the same moment.
+    pub(super) fn meet_survivors(&mut self) -> Result<(), Fault> {
+        for (a, b) in (0..HOSTS).flat_map(|a| (0..a).map(move |b| (a, b))) {
+            let (Some((a_id, of_a)), Some((b_id, of_b))) = (self.standing(a), self.standing(b))
+            else {
+                continue;
+            };
+            if !self.reaches(a, b) || of_a.replaced != of_b.replaced {
+                continue;
+            }
+            let stops_a = of_a.yields_to(a_id, b_id, Some(&of_b));
+            let stops_b = of_b.yields_to(b_id, a_id, Some(&of_a));
+            match (stops_a, stops_b) {
+                (true, false) if !of_a.has_regrown => self.replace(a, b_id),
+                (false, true) if !of_b.has_regrown => self.replace(b, a_id),
+                (false, false) if of_a.has_regrown && of_b.has_regrown => {}
+                _ => return Err(Fault::TwoSurvivors),
+            }
+        }
+        Ok(())
+    }
+
+    fn replace(&mut self, index: usize, successor: u64) {
+        let host = &mut self.hosts[index];
+        if host.is_running {
+            (host.disk.replaced_by, host.is_running) = (Some(successor), false);
         }
     }
 
@@ -228,15 +274,33 @@ impl Sites {
             .clusters
             .get(&host.added_to.unwrap_or(host.disk.cluster));
         let listed = cluster.into_iter().flat_map(|it| &it.members);
-        let is_reached = |&&it: &&usize| {
-            it != index
-                && self.hosts[it].is_running
-                && (!self.is_cut || it / SITE_SIZE == index / SITE_SIZE)
-        };
         listed
-            .filter(is_reached)
+            .filter(|&&it| self.reaches(index, it))
             .map(|&it| self.hosts[it].disk)
             .collect()
+    }
+
+    fn reaches(&self, from: usize, to: usize) -> bool {
+        from != to
+            && self.hosts[to].is_running
+            && (!self.is_cut || from / SITE_SIZE == to / SITE_SIZE)
+    }
+
+    fn reaches_majority(&self, index: usize) -> bool {
+        let own = self.hosts[index].disk.cluster;
+        let peers = self.reachable_peers(index);
+        2 * peers.iter().filter(|it| it.cluster == own).count() > self.clusters[&own].members.len()
+    }
+
+    /// The cluster that a running host was forced into, and its standing.
+    fn standing(&self, index: usize) -> Option<(u64, Standing)> {
+        let host = &self.hosts[index];
+        let cluster = self.clusters.get(&host.disk.cluster)?;
+        let mut standing = Standing::default();
+        standing.has_regrown = cluster.members.len() > 1;
+        standing.replaced.extend(cluster.origin);
+        (host.is_running && cluster.survivor == Some(index))
+            .then_some((host.disk.cluster, standing))
     }
 
     fn reaches_successor(&self, index: usize) -> bool {
@@ -279,9 +343,12 @@ impl Sites {
 
         let log = facts.log.insert(Log::default());
         log.is_only_member = cluster.is_some_and(|it| it.members.len() == 1);
+        log.is_voter = true;
         facts.address = Some(Address::Own);
+        let mut voter = Peer::default();
+        voter.is_voter = true;
         let peers = self.reachable_peers(index).into_iter().map(|other| {
-            let mut peer = Peer::default();
+            let mut peer = voter.clone();
             peer.cluster_id = Some(other.cluster);
             peer.state = match self.clusters[&other.cluster].origin {
                 _ if other.cluster == disk.cluster => PeerState::SameCluster,
@@ -290,7 +357,10 @@ impl Sites {
             };
             peer
         });
-        facts.peers = Some(peers.collect());
+        let mut peers = Vec::from_iter(peers);
+        let others = cluster.map_or(0, |it| it.members.len() - 1);
+        peers.resize(others.max(peers.len()), voter);
+        facts.peers = Some(peers);
         facts
     }
 }

@@ -9,12 +9,13 @@ use quorate_core::{LogId, MemberIdentity};
 use quorate_storage::replaced;
 use tracing::warn;
 
-use super::state::DirectoryState;
-use super::{FORCE_NEW, IDENTITY, classify, last_start, layout, offline, wal_dir};
+use super::state::{DirectoryState, is_formatted};
+use super::{FORCE_NEW, classify, last_start, layout, offline, wal_dir};
 use crate::config::{ExtendedOptions, Options};
 use crate::error::StartError;
+use crate::identity::Identity;
+use crate::origin::Origin;
 use crate::storage::enrollment::Enrollment;
-use crate::storage::origin::Origin;
 
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
@@ -49,7 +50,7 @@ impl Contents {
             return Ok(());
         }
         let files = layout(path);
-        facts.replacement = replaced::read(&files)?;
+        facts.replacement = replaced::read::<Identity>(&files)?;
         let enrollment = self.enrollment.insert(enrollment(path)?);
         facts.cluster_id = enrollment.bootstrap.cluster_id();
         facts.origin = Origin::of_token(&enrollment.bootstrap.token).map(|it| it.cluster);
@@ -97,13 +98,19 @@ pub(crate) fn stage(path: &Path) -> Result<Stage, StartError> {
 
 fn enrollment(path: &Path) -> Result<Enrollment, StartError> {
     let files = layout(path);
-    Enrollment::load(&files, &files.load(IDENTITY)?)
+    Enrollment::load(&files, &replaced::identity(&files)?)
 }
 
 /// The member in the directory at `path`, as it bootstrapped or joined.
 #[must_use]
 pub fn member_in(path: &Path) -> Option<MemberIdentity> {
     Some(enrollment(path).ok()?.me)
+}
+
+/// Whether another cluster has replaced that of the member in the directory at `path`.
+#[must_use]
+pub fn is_replaced(path: &Path) -> bool {
+    is_formatted(path) && matches!(replaced::read::<Identity>(&layout(path)), Ok(Some(_)))
 }
 
 /// Whether a process holds the lock of the directory at `path`.

@@ -9,11 +9,12 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_core::start::{Files, LastStart};
-use quorate_storage::layout::{FORCED, LAST_START, Layout};
+use quorate_storage::layout::{FORCED, IDENTITY, LAST_START, Layout};
+use quorate_storage::replaced;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{DataDir, IDENTITY, layout};
+use super::{DataDir, layout};
 use crate::config::{ExtendedOptions, Options};
 use crate::error::StartError;
 use crate::identity::Identity;
@@ -101,8 +102,8 @@ fn compare_records(then: &Record, now: &Record, enrollment: &Enrollment) -> Last
     // A link or a bind mount leads to the same directory by another path.
     let place = |path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
     let is_same_member = |it: Identity| it.disk == enrollment.me.disk;
-    let has_original =
-        place(old_path) != place(path) && layout(old_path).load(IDENTITY).is_ok_and(is_same_member);
+    let has_original = place(old_path) != place(path)
+        && replaced::identity(&layout(old_path)).is_ok_and(is_same_member);
     let mut last = LastStart::default();
     last.files = if has_original {
         Files::Duplicate

@@ -60,6 +60,8 @@ pub struct ReadOptions {
     pub wal_dir: Option<PathBuf>,
     /// The stores to read.
     pub stores: Stores,
+    /// Leaves out the v2 store if it has keys, because etcd no longer served it.
+    pub omits_v2_keys: bool,
     /// Counts v2 TTLs from the minute in which etcd stopped, instead of from now, so that members
     /// that read their directories at different times get the same result.
     pub pauses_ttls: bool,
@@ -88,6 +90,8 @@ pub struct DataDir {
     pub is_unused_restore: bool,
     /// The time from which v2 TTLs were counted, if the log did not show when etcd stopped.
     pub assumed_clock: Option<i64>,
+    /// Whether etcd's v2 store has keys, even if they were left out.
+    pub has_v2_keys: bool,
     /// The v3 revision.
     pub revision: i64,
     /// The revision of the v3 users and roles.
@@ -110,10 +114,17 @@ pub fn read_data_dir(
     if options.pauses_ttls {
         now = replayed.clock.unwrap_or(now) / MINUTE_NANOS * MINUTE_NANOS;
     }
+    let v2_keys = v2_records::count_keys(&replayed.store);
     let (store, left_out) = match options.stores {
+        Stores::Both if options.omits_v2_keys && v2_keys > 0 => {
+            warnings.push(format!(
+                "left out the v2 store, with its {v2_keys} key(s), because of --enable-v2=false"
+            ));
+            (Store::default(), 0)
+        }
         Stores::Both => (replayed.store, 0),
         Stores::V2 => (replayed.store, std::mem::take(&mut v3).keys.len()),
-        Stores::V3 => (Store::default(), v2_records::count_keys(&replayed.store)),
+        Stores::V3 => (Store::default(), v2_keys),
     };
     let cluster_id = replayed.metadata.cluster_id;
     let (revision, auth_revision) = (v3.revision, v3.accounts.revision);
@@ -141,6 +152,7 @@ pub fn read_data_dir(
         committed: replayed.committed,
         is_unused_restore: replayed.is_unused_restore,
         assumed_clock,
+        has_v2_keys: v2_keys > 0,
         revision,
         auth_revision,
     })
@@ -273,6 +285,25 @@ pub fn is_unused_restore(data_dir: &Path, wal_dir: Option<&Path>) -> bool {
         let mut log = Log::default();
         log.read_segment(&fs::read(segment).ok()?).ok()?;
         Some(log.is_unused_restore(&snapshot.last))
+    };
+    check().unwrap_or(false)
+}
+
+/// Whether the v2 store has keys. etcd may be running. Returns `false` if the files are unreadable,
+/// which [`read_data_dir`] reports.
+pub fn has_v2_keys(data_dir: &Path, wal_dir: Option<&Path>) -> bool {
+    let check = || {
+        let member = member_directory(data_dir);
+        let segments = list(wal_dir.unwrap_or(&member.join("wal")), ".wal").ok()?;
+        let snapshot = newest_snapshot(&member.join("snap"), &mut Vec::new(), |_| {}).ok()?;
+        let first = (segments.iter()).rposition(|(start, _)| *start <= snapshot.last.index);
+        // No v3 request is needed.
+        let mut log = Log::for_database_at(u64::MAX);
+        for (_, path) in &segments[first.unwrap_or(0)..] {
+            log.read_segment(&fs::read(path).ok()?).ok()?;
+        }
+        let replayed = replay::run(snapshot, log, None).ok()?;
+        Some(v2_records::count_keys(&replayed.store) > 0)
     };
     check().unwrap_or(false)
 }

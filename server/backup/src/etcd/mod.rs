@@ -34,8 +34,8 @@ mod wal;
 
 pub use accounts::{BCRYPT_COSTS, bcrypt_hash, grant, permission};
 pub use directory::{
-    CONVERTED, DIRECTORY_BACKUP, DataDir, RECEIPT, ReadOptions, Stores, is_own_snapshot,
-    is_unused_restore, last_transaction, main_file, read_data_dir,
+    CONVERTED, DIRECTORY_BACKUP, DataDir, RECEIPT, ReadOptions, Stores, has_v2_keys,
+    is_own_snapshot, is_unused_restore, last_transaction, main_file, read_data_dir,
 };
 pub use encode::{encode, limitations};
 pub use history::History;

@@ -92,10 +92,10 @@ fn old_cluster(survey: &Survey) -> Option<Finding> {
     let (name, (id, _)) = (member.label(), status.forced_from.as_ref()?);
     let cause =
         format!("the old cluster still runs, or did so seconds ago: {id} has dialed {name}");
-    let mut fix = Advice::StopOneCluster.with(format!(
-        "unless this is a rehearsal, stop the old members. From 0.5.0 on they stop by themselves \
-         if the member that was forced runs with --replaces-cluster {id}"
-    ));
+    let mut fix = Advice::StopOneCluster.with(
+        "unless this is a rehearsal on a copy, check that the old members have stopped. They do so \
+         by themselves when they reach the member that was forced at its old peer URL",
+    );
     fix.runbook = "docs/standby.md#an-emergency";
     Some(Finding::failure("cluster", cause, fix))
 }

@@ -75,14 +75,16 @@ fn unrelated_copies_are_a_conflict_at_both_members() {
         let mut copy = EtcdCopy {
             origin,
             last_entry: (2, 9),
+            keeps_v2_keys: Some(true),
             members: Members::of(&peers),
             ..EtcdCopy::default()
         };
         edit(&mut copy);
         copy
     };
-    let edits: [fn(&mut EtcdCopy); 4] = [
+    let edits: [fn(&mut EtcdCopy); 5] = [
         |it| it.cluster_id = 1,
+        |it| (it.last_entry, it.keeps_v2_keys) = ((2, 10), Some(false)),
         |it| it.hash = "other".to_owned(),
         |it| (it.last_entry, it.is_unused_restore) = ((1, 2), true),
         |it| (it.last_entry, it.committed) = ((1, 20), 20),

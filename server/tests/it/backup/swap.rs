@@ -17,6 +17,7 @@ use super::{Ctl, keys, on, put};
 use crate::support::exposition::metric;
 use crate::support::files::{copy, files, testdata, unpack};
 use crate::support::process::{Process, check_refused, run};
+use crate::support::programs::{ctl_program, server_program};
 use crate::support::v3::{self, connect};
 
 const SWAP: &str = "--import-etcd-data";
@@ -175,4 +176,74 @@ async fn a_swap_beyond_the_quota_is_refused_with_the_size_that_quorate_counts() 
     check_refused(&directory, &[SWAP, &quota], &[&counted, advice]);
     assert!(files(&directory) == before);
     Process::start(&directory, &[SWAP, advice]);
+}
+
+/// Runs `--dry-run`, which must refuse, and returns its output.
+fn refused_dry_run(command: &mut Command) -> String {
+    let output = command.arg("--dry-run").output().expect("quorate runs");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    String::from_utf8(output.stdout).expect("text")
+}
+
+#[test]
+fn v2_keys_are_converted_or_left_out_as_an_explicit_flag_says() {
+    for (flag, has_keys) in [("--enable-v2=true", true), ("--enable-v2=false", false)] {
+        let ctl = Ctl::new();
+        let directory = copy(&testdata("etcd/killed"), ctl.path("etcd"));
+        let before = files(&directory);
+        check_refused(&directory, &[SWAP], &["has v2 keys", flag]);
+        let mut command = Command::new(server_program());
+        command
+            .env_clear()
+            .args([SWAP, "--data-dir"])
+            .arg(&directory);
+        assert!(refused_dry_run(&mut command).contains(flag));
+        assert!(files(&directory) == before);
+
+        // The choice counts only for the conversion.
+        for flags in [&[SWAP, flag][..], &[SWAP]] {
+            drop(Process::start(&directory, flags));
+            let saved = ctl.json(&format!(
+                "snapshot save --data-dir=etcd saved-{}",
+                flags.len()
+            ));
+            assert_eq!(saved["keys"] != 0, has_keys, "{flags:?}");
+        }
+    }
+}
+
+/// The script runs in a mount namespace, in which `/var/lib` is empty.
+#[test]
+#[ignore = "needs a mount namespace"]
+fn no_data_is_created_where_purging_etcds_package_would_delete_it() {
+    const SCRIPT: &str = r#"
+        mount -t tmpfs tmpfs /var/lib
+        mkdir -p /var/lib/etcd /var/lib/dpkg/info
+        cp -r beside /var/lib/etcd/member-of-old
+        cp -r monday /var/lib/etcd/default
+        cp -a beside elsewhere
+        rm -r /var/lib/etcd/member-of-old/member elsewhere/member
+        echo 'rm -rf /var/lib/etcd' >/var/lib/dpkg/info/etcd-server.postrm
+        "$CTL" snapshot save --data-dir elsewhere backup
+        before=$(find /var/lib/etcd)
+        refused() {
+            if timeout 20 "$@" >output 2>&1; then exit 1; fi
+            grep 'package etcd-server deletes' output || { cat output >&2; exit 1; }
+        }
+        for mode in --dry-run --dry-run=false; do
+            refused "$SERVER" $mode --data-dir /var/lib/etcd/new
+            refused "$SERVER" $mode --data-dir /var/lib/etcd/default --import-etcd-data
+            refused "$SERVER" $mode --data-dir new --wal-dir /var/lib/etcd/log
+            refused "$SERVER" $mode --data-dir elsewhere --wal-dir /var/lib/etcd/log
+        done
+        refused "$CTL" snapshot restore backup --data-dir /var/lib/etcd/restored
+        [ "$(find /var/lib/etcd)" = "$before" ]
+        "$SERVER" --dry-run --data-dir /var/lib/etcd/member-of-old | grep 'decision: resume'
+    "#;
+    let ctl = fixtures();
+    run(Command::new("unshare")
+        .args(["-rm", "sh", "-ec", SCRIPT])
+        .env("SERVER", server_program())
+        .env("CTL", ctl_program())
+        .current_dir(ctl.path("")));
 }

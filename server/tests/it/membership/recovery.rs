@@ -44,13 +44,12 @@ async fn force_new_cluster_keeps_the_data_and_excludes_the_old_members() {
     cluster.run_with(0, &[]);
     let joined = cluster.grow(0).await;
 
-    // The old majority returns and writes, but only to its own cluster.
+    // The old majority returns, and stops when it reaches the survivor.
     cluster.run(1);
     cluster.run(2);
-    cluster.wait_for_health(1).await;
-    cluster.create(1, "/v2/keys/old", "value=1").await;
+    cluster.expect_exit(1, 1).await;
+    cluster.expect_exit(2, 1).await;
     load.verify(&cluster, &[0, joined]).await;
     assert_eq!(cluster.get(joined, "/v2/keys/a").await.status, 200);
-    assert_eq!(cluster.get(0, "/v2/keys/old").await.status, 404);
     assert_eq!(cluster.member_list(0).await.len(), 2);
 }

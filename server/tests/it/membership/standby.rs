@@ -28,7 +28,7 @@ async fn a_switchover_replaces_a_dead_voter_and_asks_before_it_lowers_their_numb
 }
 
 #[tokio::test]
-async fn old_members_stop_only_for_their_own_id_and_until_that_is_undone() {
+async fn a_running_majority_stops_only_for_its_own_id_and_then_for_good() {
     let mut cluster = Cluster::start(3, &[]).await;
     cluster.create(0, "/v2/keys/a", "value=1").await;
     let response = cluster.get(0, "/v2/members").await;
@@ -41,21 +41,25 @@ async fn old_members_stop_only_for_their_own_id_and_until_that_is_undone() {
         .await;
 
     cluster.run_with(0, &["--force-new-cluster"]);
-    cluster.wait_for_health(0).await;
-    cluster.wait_for_log(1, "cluster ID mismatch").await;
+    cluster.expect_exit(0, 1).await;
+    cluster.wait_for_health(1).await;
     cluster.create(1, "/v2/keys/late", "value=1").await;
 
-    cluster.shut_down(0).await;
-    cluster.run_with(0, &[&format!("--replaces-cluster={id}")]);
+    let named = format!("--replaces-cluster={id}");
+    cluster.run_with(0, &["--force-new-cluster", &named]);
     cluster.expect_exit(1, 1).await;
     cluster.expect_exit(2, 1).await;
+    cluster.wait_for_health(0).await;
+    let response = cluster.get(0, "/v2/members").await;
+    let id = response.header("x-etcd-cluster-id").expect("the header");
     cluster.kill(0);
-    for member in [1, 2] {
-        cluster.run_with(member, &["--force-new-cluster"]);
-        cluster.expect_exit(member, 1).await;
-        fs::remove_file(cluster.data_dir(member).join("replaced")).expect("the file exists");
-        cluster.run_with(member, &[]);
+    fs::remove_file(cluster.data_dir(1).join("replaced")).expect("the file exists");
+    for flags in [&[][..], &["--force-new-cluster"]] {
+        cluster.run_with(1, flags);
+        cluster.expect_exit(1, 1).await;
     }
-    cluster.wait_for_health(2).await;
-    assert_eq!(cluster.get(2, "/v2/keys/late").await.status, 200);
+    let named = format!("--replaces-cluster={id}");
+    cluster.run_with(1, &["--force-new-cluster", &named]);
+    cluster.wait_for_health(1).await;
+    assert_eq!(cluster.get(1, "/v2/keys/late").await.status, 200);
 }

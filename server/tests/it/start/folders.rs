@@ -162,6 +162,10 @@ impl Folders {
             })
     }
 
+    pub(super) fn wait_for_log(&mut self, name: char, text: &str) {
+        self.until(text, |it| it.log(name).contains(text).then_some(()));
+    }
+
     /// Waits until one of these exits with status 1, and returns its name.
     pub(super) fn wait_for_failure(&mut self, names: &str) -> char {
         let (name, status) = self.until("an exit", |it| {

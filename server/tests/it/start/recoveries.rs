@@ -132,6 +132,108 @@ fn of_survivors_that_are_forced_together_or_in_turn_only_one_serves() {
 }
 
 #[test]
+fn a_member_is_not_forced_beside_its_majority_but_a_copy_is_and_stops_none() {
+    let mut folders = Folders::with_data("abcde");
+    folders.kill("ab");
+    folders.refuses('a', "--force-new-cluster", "a majority of cluster");
+
+    // The others dial the copy, because it listens at the URL of another member.
+    folders.shell("cp -a a/a.quorate a/copy");
+    let url = format!("https://{}", folders.peers[&'b']);
+    let copy = format!("--data-dir copy --listen-peer-urls {url} --force-new-cluster");
+    folders.start("a", &copy);
+    folders.expect_data("a");
+    for name in "cde".chars() {
+        folders.wait_for_log(name, "cluster ID mismatch");
+    }
+    folders.wait_for_output("a", "doctor", "the old cluster still runs");
+    folders.expect_data("cde");
+}
+
+#[test]
+fn a_majority_that_returns_stops_also_after_a_second_recovery() {
+    let mut folders = Folders::with_data("abcde");
+    folders.kill("abcde");
+    folders.start("a", "--force-new-cluster");
+    folders.expect_data("a");
+    folders.start("b", "");
+    folders.wait_for_failure("b");
+    folders.shell("rm b/b.quorate/replaced");
+    folders.refuses('b', "", "has replaced this member's cluster");
+
+    folders.rejoin('b', "a", "");
+    let second = folders.emergency_flags("a");
+    folders.kill("b");
+    folders.start("a", &second);
+    folders.expect_data("a");
+    folders.start("cde", "");
+    for name in ["c", "d", "e"] {
+        folders.wait_for_failure(name);
+    }
+    folders.expect_data("a");
+}
+
+/// a and b were forced while the other was down. Only b runs.
+fn two_survivors() -> Folders {
+    let mut folders = Folders::with_data("abc");
+    for name in ["a", "b"] {
+        folders.kill("abc");
+        folders.start(name, "--force-new-cluster");
+        folders.expect_data(name);
+        folders.ok(name, &format!("put /from {name}"));
+    }
+    folders
+}
+
+#[test]
+fn of_two_survivors_that_meet_later_one_stops_and_keeps_its_data() {
+    let mut folders = two_survivors();
+    folders.start("a", "--force-new-cluster");
+    let stopped = folders.wait_for_failure("ab");
+    folders.refuses(stopped, "", "has replaced this member's cluster");
+    let (serving, stopped) = ("ab".replace(stopped, ""), stopped.to_string());
+    folders.expect_data(&serving);
+
+    let back = folders.emergency_flags(&serving);
+    folders.kill(&serving);
+    folders.start(&stopped, &back);
+    folders.expect_data(&stopped);
+    assert_eq!(
+        folders.ok(&stopped, "get /from"),
+        format!("/from\n{stopped}\n")
+    );
+    folders.start(&serving, "");
+    folders.wait_for_failure(&serving);
+    folders.expect_data(&stopped);
+}
+
+#[test]
+fn a_lone_survivor_yields_to_a_regrown_cluster() {
+    let mut folders = two_survivors();
+    folders.rejoin('c', "b", "");
+    folders.start("a", "");
+    assert_eq!(folders.wait_for_failure("abc"), 'a');
+    folders.expect_data("bc");
+}
+
+#[test]
+fn an_id_that_can_have_no_effect_is_refused() {
+    let (mut folders, flags) = after_emergency();
+    folders.ok("a", "snapshot save backup");
+    folders.kill("a");
+    folders.refuses(
+        'a',
+        "--replaces-cluster 1",
+        "but --replaces-cluster names 1",
+    );
+    folders.ok("a", "snapshot restore backup --data-dir a/restored");
+    for flags in [&flags, flags.trim_start_matches("--force-new-cluster")] {
+        let flags = format!("--data-dir restored {flags}");
+        folders.refuses('a', &flags, "no effect on restored");
+    }
+}
+
+#[test]
 fn a_second_survivor_is_refused_although_the_first_restarts_at_another_address() {
     let mut folders = Folders::with_data("abc");
     let flags = folders.emergency_flags("a");

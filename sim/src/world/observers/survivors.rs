@@ -3,8 +3,8 @@
 //!
 //! * **I2.** A member stops at the first hello that names its cluster as replaced, and has a
 //!   current member's key. It stops for no other.
-//! * **I3.** It then does not start, also after a power cut. Once the file is deleted, it starts
-//!   with all its data.
+//! * **I3.** It then does not start, also after a power cut and without the file `replaced`. It has
+//!   kept all its data.
 //! * **O4.** Among half of the voters, the one that is ranked first has every committed entry.
 
 use quorate_core::membership::{Handshake, Rejection};

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use quorate_core::raft::Entry;
 use quorate_core::store::{Event, Row, RowKey, SliceId, Store, Value};
 use quorate_core::wal::slice;
-use quorate_core::{Index, RecoveredState};
+use quorate_core::{Index, NodeId, RecoveredState};
 use quorate_storage::error::StartError;
 use quorate_storage::history;
 use quorate_storage::layout::REPLACED;
@@ -114,16 +114,16 @@ impl Storages {
         let intact = self.recover_copy(node_index, Some(draw))?;
         let (storage, mut volume) = (&self[node_index], intact.volume.copy());
         let successor = Successor::new(!self.bootstrap.cluster_id(), "survivor".to_owned());
-        replaced::mark(&storage.layout_of(&volume), &successor).expect("a copy has no faults");
+        replaced::mark::<NodeId>(&storage.layout_of(&volume), &successor)
+            .expect("a copy has no faults");
         volume.end_process(Some(draw));
+        let removed = storage.layout_of(&volume).remove_file(REPLACED);
+        removed.expect("a copy has no faults");
         let is_refused = self.recover_from(node_index, &volume, 0).is_err();
         ensure(is_refused, "I3", &[node_index], || {
             format!("n{node_index} starts although its cluster was replaced")
         })?;
-        storage
-            .layout_of(&volume)
-            .remove_file(REPLACED)
-            .expect("a copy has no faults");
+        replaced::clear::<NodeId>(&storage.layout_of(&volume)).expect("a copy has no faults");
         let progress = |it: &RecoveredState| {
             let last = it.entries.last().map_or(it.log_start, |entry| entry.id);
             (it.hard_state, it.store.applied(), last)

@@ -219,7 +219,7 @@ impl Storages {
         let mut facts = Facts::default();
         facts.directory.stage = Stage::Initialized;
         facts.directory.cluster_id = self.bootstrap.cluster_id();
-        facts.directory.replacement = replaced::read(&layout)?;
+        facts.directory.replacement = replaced::read::<NodeId>(&layout)?;
         let decision = start::decide(&facts).expect("a restart in place needs no further fact");
         if decision.action() != start::Action::Resume {
             let cause = std::io::Error::other(decision.explain(&facts));

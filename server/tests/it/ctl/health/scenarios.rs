@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use super::super::doctor::start_behind_firewall;
 use super::{Ctl, DATA, Findings, Lab};
 use crate::support::authority::{Authority, replace};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, free_port};
 use crate::support::programs::server_program;
 use crate::support::{assert_contains, exit};
 
@@ -136,7 +136,8 @@ async fn the_old_majority_returns_after_a_forced_recovery() {
     lab.run(1, &[]);
     lab.pass_backup_to_doctor();
     lab.expect("a replaced member is back").await;
-    lab.run(0, &[]);
+    // At its old peer URL, the survivor would stop the old members.
+    lab.run(0, &[&format!("--listen-peer-urls=http://{}", free_port())]);
     lab.cluster.wait_until_serving(0).await;
     let both = lab
         .ctl_at(&[1, 0], &format!("doctor{}", lab.doctor_flags))

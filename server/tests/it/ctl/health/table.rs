@@ -131,7 +131,7 @@ pub(super) const STATES: &[State] = &[
         &[NO_LEADER, MAJORITY_DOWN, ("recovery", Unknown, RestoreBackup)])
         .seen(&["leader", "peers"]),
     state("the old majority is back", Service::Split, &[("cluster", Failure, StopOneCluster)])
-        .seen(&["cluster", "peers"]),
+        .seen(&["peers"]),
     state("a member has diverged", Service::Split, &[("state", Failure, ReplaceDiverged)]),
 
     state("an initial member is missing", Service::None,

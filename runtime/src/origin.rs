@@ -25,7 +25,7 @@ impl Origin {
 }
 
 /// A random token. A cluster that is forced from a backup has no origin.
-pub(super) fn forced_token(origin: Option<Origin>) -> String {
+pub(crate) fn forced_token(origin: Option<Origin>) -> String {
     let token = format!("forced-{:016x}{:016x}", seed(), seed());
     match origin {
         Some(Origin { cluster, index }) => format!("{token}-{cluster:x}-{index}"),
