@@ -96,7 +96,7 @@ pub enum Decision {
     /// Refuse to bootstrap the only member of a cluster from `quoratectl init` without a permit.
     MissingPermit,
     /// Refuse to resume on loopback only, where the member would be healthy but unreachable.
-    MissingClientUrls,
+    MissingListenUrls,
     /// Refuse to bootstrap a cluster that already runs.
     AlreadyBootstrapped,
     /// Refuse to start in a cluster that was replaced.
@@ -151,7 +151,7 @@ impl Decision {
             | Self::NothingToRecover
             | Self::NothingToJoin
             | Self::MissingPermit
-            | Self::MissingClientUrls
+            | Self::MissingListenUrls
             | Self::AlreadyBootstrapped
             | Self::Replaced
             | Self::CopiedDirectory

@@ -17,9 +17,9 @@ pub struct Facts {
     pub etcd: Option<EtcdDirectory>,
     /// Earlier data of this member in other directories.
     pub other_data: Vec<OtherData>,
-    /// Whether the flags name no client URL, although the last start may have served other
-    /// machines. The image of releases up to 0.6.0 did that by default.
-    pub lacks_client_urls: bool,
+    /// Whether the flags name no listen URL for clients or peers, although the last start may have
+    /// served other machines. Releases up to 0.6.0 took those from more places.
+    pub lacks_listen_urls: bool,
     /// A directory in which the member would create its data or its log, and which purging Debian's
     /// `etcd-server` deletes. Data that is already there does not count.
     pub purged_path: Option<String>,

@@ -134,11 +134,12 @@ impl Decision {
             ),
             Self::NothingToJoin => "it holds no data, and --initial-cluster lists no other member",
             Self::MissingPermit => &format!("it holds no data. {}", missing_permit(path)),
-            Self::MissingClientUrls => {
-                "--listen-client-urls is not set, so only this container could reach a member \
-                 that may have served others. Pass --listen-client-urls http://0.0.0.0:2379 to \
-                 serve every client that reaches the container, or http://localhost:2379 to serve \
-                 none from outside"
+            Self::MissingListenUrls => {
+                "--listen-client-urls or --listen-peer-urls is not set, so no other machine could \
+                 reach a member that may have served some. In the image, pass \
+                 --listen-client-urls http://0.0.0.0:2379, or http://localhost:2379 to serve no \
+                 client from outside. Beside --config-file, ETCD_LISTEN_CLIENT_URLS and \
+                 ETCD_LISTEN_PEER_URLS are ignored, so set those URLs in the file"
             }
             Self::AlreadyBootstrapped => &format!(
                 "it holds no data, but the member at {} has already bootstrapped this cluster",

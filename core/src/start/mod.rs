@@ -63,7 +63,7 @@ pub fn decide(facts: &Facts) -> Result<Decision, Need> {
     }
     match directory.stage {
         Stage::Empty | Stage::Bootstrapping | Stage::Restored => new_member::decide(facts),
-        _ if facts.lacks_client_urls => Ok(Decision::MissingClientUrls),
+        _ if facts.lacks_listen_urls => Ok(Decision::MissingListenUrls),
         Stage::Initialized | Stage::Forcing => member::decide(facts),
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::urls::host;
 use super::values::items;
 
 /// The origins whose web pages may read responses (`--cors`).
@@ -20,6 +21,9 @@ pub enum Hosts {
     Any,
     /// Only these names, in lower case and without a port.
     Listed(BTreeSet<String>),
+    /// The default. A browser may use these names, and those that no other site can own. Other
+    /// clients may use any.
+    Advertised(BTreeSet<String>),
 }
 
 impl Origins {
@@ -47,6 +51,11 @@ impl Hosts {
             return Self::Any;
         }
         Self::Listed(names)
+    }
+
+    /// The default for a server with these advertised client URLs.
+    pub(super) fn advertised(urls: &[String]) -> Self {
+        Self::Advertised(urls.iter().map(|it| host(it).to_lowercase()).collect())
     }
 }
 

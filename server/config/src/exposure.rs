@@ -127,6 +127,16 @@ pub(super) fn check_ignored(
     }
 }
 
+/// Whether an ignored variable has the only URLs at which other machines could reach the member.
+pub(super) fn loses_listeners(variables: &[Setting], flags: &Flags) -> bool {
+    variables.iter().any(|variable| {
+        let name = variable.flag.current_name();
+        matches!(name, "listen-client-urls" | "listen-peer-urls")
+            && !flags.is_given(name)
+            && !(listeners(&flags.with(variable), name).iter()).all(Listener::is_local)
+    })
+}
+
 /// A service chooses the data directory, and its probes need a port without TLS, which reveals no
 /// keys. A member that may only join cannot form a second cluster.
 fn is_exempt(setting: &Setting, flags: &Flags) -> bool {
@@ -297,8 +307,8 @@ fn adds_origin(strict: &str, used: &str) -> bool {
 
 fn adds_host(strict: &str, used: &str) -> bool {
     match (Hosts::parse(strict), Hosts::parse(used)) {
-        (Hosts::Any, _) => false,
-        (Hosts::Listed(_), Hosts::Any) => true,
+        (Hosts::Any | Hosts::Advertised(_), _) => false,
+        (Hosts::Listed(_), Hosts::Any | Hosts::Advertised(_)) => true,
         (Hosts::Listed(strict), Hosts::Listed(used)) => !used.is_subset(&strict),
     }
 }

@@ -151,6 +151,7 @@ pub fn parse_as(
     doubts::check_paths(&flags, &mut warnings);
     let mut settings = check_all(flags.clone(), &mut warnings)?;
     exposure::check_ignored(&for_etcd, &flags, &settings.data_dir, &mut warnings);
+    settings.lacks_listen_urls |= exposure::loses_listeners(&for_etcd, &flags);
     doubts::check_one_cluster(&settings.data_dir, &mut warnings);
     if let Some(trace) = &mut settings.trace {
         trace.variables = otel::OtelVariables::read(&sources.environment, &mut warnings);

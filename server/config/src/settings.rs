@@ -126,8 +126,9 @@ pub struct Settings {
     pub data_dir_note: Option<PathBuf>,
     /// The configuration file, if it is named as in a folder from `quoratectl init`.
     pub init_file: Option<PathBuf>,
-    /// Whether this is the container image, and `--listen-client-urls` is not set.
-    pub is_image_without_urls: bool,
+    /// Whether it listens only on loopback by default, where 0.6.0 listened elsewhere: in the
+    /// container image, or because an `ETCD_*` variable with listen URLs is ignored.
+    pub lacks_listen_urls: bool,
     /// What to do with a data directory of etcd.
     pub etcd_data: EtcdData,
     /// Whether the server handles SIGHUP, unlike one that a program embeds.
@@ -307,8 +308,7 @@ impl Settings {
             bypassed: data_dir::bypassed(flags),
             data_dir_note: data_dir::note(flags),
             init_file: data_dir::init_file(flags),
-            is_image_without_urls: data_dir::is_image(flags)
-                && !flags.is_given("listen-client-urls"),
+            lacks_listen_urls: data_dir::is_image(flags) && !flags.is_given("listen-client-urls"),
             etcd_data: EtcdData::new(flags)?,
             handles_sighup: true,
             quota_bytes: match quota {
@@ -341,7 +341,10 @@ impl Settings {
             listen,
             listen_metrics,
             cors: (flags.read_given("cors", Origins::parse)?).unwrap_or(Origins::NONE),
-            host_whitelist: Hosts::parse(flags.text("host-whitelist")),
+            host_whitelist: match flags.is_given("host-whitelist") {
+                true => Hosts::parse(flags.text("host-whitelist")),
+                false => Hosts::advertised(&advertise_client_urls),
+            },
             advertise_client_urls,
             client_tls,
             heartbeat_interval,

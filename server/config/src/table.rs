@@ -348,8 +348,9 @@ const SECURITY: &[Flag] = &[
         "Cost of hashing a new password, from 4 to 12; up to 31 counts as 12."),
     flag(Supported, "cors", "ORIGINS", "",
         "Comma-separated origins of other web pages that may use this server, or * for all [none]."),
-    flag(Supported, "host-whitelist", "HOSTS", "*",
-        "Comma-separated Host header values accepted without TLS."),
+    flag(Supported, "host-whitelist", "HOSTS", "",
+        "Comma-separated Host header values accepted without TLS, or * for all [for browsers, \
+         addresses and the advertised names; for other clients, all]."),
 ];
 
 #[rustfmt::skip]

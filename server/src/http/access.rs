@@ -2,6 +2,7 @@
 //! and `--host-whitelist`, and refuses credentials that the browser adds on its own. None of this
 //! restricts other programs.
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use http::header::{self, HeaderMap, HeaderValue};
@@ -55,17 +56,17 @@ impl AccessPolicy {
     /// origin.
     #[must_use]
     pub fn refuse(&self, head: &Parts) -> Option<Reply> {
-        let Hosts::Listed(names) = &self.hosts else {
-            return None;
-        };
         // A foreign page cannot get a certificate for its name onto this server.
         if head.extensions.get::<OverTls>().is_some() {
             return None;
         }
-        let host = host(head);
-        if names.contains(&host) {
-            return None;
-        }
+        let host = match &self.hosts {
+            Hosts::Listed(names) => Some(host(head)).filter(|it| !names.contains(it))?,
+            Hosts::Advertised(names) if cross_site::may_be_rebound(head) => {
+                Some(host(head)).filter(|it| is_registrable(it) && !names.contains(it))?
+            }
+            Hosts::Advertised(_) | Hosts::Any => return None,
+        };
         if let Some(left_out) = LOG_THROTTLE.admit(Instant::now()) {
             warn!(
                 host,
@@ -130,6 +131,11 @@ impl AccessPolicy {
         fields.insert(header::ACCESS_CONTROL_ALLOW_METHODS, METHODS);
         fields.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HEADERS);
     }
+}
+
+/// Whether another site could own this name in the public DNS.
+fn is_registrable(host: &str) -> bool {
+    host.contains('.') && !host.ends_with(".localhost") && host.parse::<IpAddr>().is_err()
 }
 
 /// The request's host, in lower case and without a port.

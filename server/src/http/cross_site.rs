@@ -12,8 +12,13 @@ use crate::config::origin;
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 
-/// The headers that name a request's page. A proxy removes them once it has checked them.
-pub(crate) static PAGE_HEADERS: [HeaderName; 3] = [SEC_FETCH_SITE, header::ORIGIN, header::REFERER];
+/// The headers that reveal a request's page. A proxy removes them once it has checked them.
+pub(crate) static PAGE_HEADERS: [HeaderName; 4] = [
+    SEC_FETCH_SITE,
+    header::ORIGIN,
+    header::REFERER,
+    header::ACCEPT_LANGUAGE,
+];
 
 /// An extension of requests whose connection was admitted by its client certificate.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +47,19 @@ pub(crate) fn is_cross_site(head: &Parts) -> bool {
     // A reverse proxy may have removed TLS. In the other direction, whoever controls the network
     // can forge an http page of this host.
     !is_own("https") && (head.extensions.get::<OverTls>().is_some() || !is_own("http"))
+}
+
+/// Whether a browser has sent this request without TLS, for a page of the request's own host. That
+/// page may be another site's, whose name now resolves to this server (DNS rebinding).
+///
+/// Such a GET has no `Origin`, but a page can only change `Accept-Language`, and not remove it.
+/// `Sec-Fetch-Mode` or an https page shows that the browser has used TLS up to a reverse proxy.
+pub(super) fn may_be_rebound(head: &Parts) -> bool {
+    let origin = text(head, &header::ORIGIN);
+    head.headers.contains_key(header::ACCEPT_LANGUAGE)
+        && !head.headers.contains_key(SEC_FETCH_MODE)
+        && !origin.is_some_and(|it| it.starts_with("https://"))
+        && !is_cross_site(head)
 }
 
 /// The origin of the page that caused this request, unless the page hides it.

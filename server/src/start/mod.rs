@@ -62,7 +62,7 @@ impl Plan {
         facts.flags.lists_others |= cluster.way != BootstrapMethod::Listed;
         facts.flags.awaits_pods = cluster.statefulset.is_some();
         facts.etcd = etcd.facts.take();
-        facts.lacks_client_urls = loopback::lacks_client_urls(&settings);
+        facts.lacks_listen_urls = loopback::lacks_listen_urls(&settings);
         facts.directory.has_proxy_state = settings.proxy_members_path().exists();
         // etcd starts on the output of `etcdctl backup`, but ours must be restored first.
         let backup = given.data_dir.join(DIRECTORY_BACKUP);

@@ -91,7 +91,7 @@ def image_serves_other_hosts_only_if_told(artifacts):
             run("curl", "--silent", f"http://{address}:2379/health", succeeds=False)
     with Process(*container.command(*image.entrypoint, LISTEN_EVERYWHERE)) as member:
         member.until("the member", lambda: is_healthy(address))
-    assert "--listen-client-urls is not set" in run(*start, succeeds=False).stderr
+    assert "--listen-peer-urls is not set" in run(*start, succeeds=False).stderr
 
 
 def tarball_needs_only_glibc(artifacts):

@@ -91,6 +91,33 @@ async fn no_other_site_is_allowed_by_default() {
 }
 
 #[tokio::test]
+async fn a_page_cannot_reach_the_keys_by_dns_rebinding() {
+    const BROWSER: (&str, &str) = ("Accept-Language", "");
+    let server = TestServer::start(&["--advertise-client-urls=http://kv.example:2379"]).await;
+    let mut client = server.client().await;
+    let cases: [(&str, Headers, u16); 8] = [
+        ("b.example:2379", &[BROWSER], 421),
+        ("b.example", &[BROWSER, FOREIGN], 421),
+        ("b.example:2379", &[], 200),
+        ("kv.example:2379", &[BROWSER], 200),
+        ("10.0.0.1:2379", &[BROWSER], 200),
+        ("db1:2379", &[BROWSER], 200),
+        // Behind a reverse proxy with TLS.
+        ("b.example", &[BROWSER, ("Sec-Fetch-Mode", "cors")], 200),
+        (
+            "b.example",
+            &[BROWSER, ("Origin", "https://b.example")],
+            200,
+        ),
+    ];
+    for (host, headers, expected) in cases {
+        let request = format!("GET http://{host}/v2/keys/");
+        let found = status(&mut client, &request, headers).await;
+        assert_eq!(found, expected, "{host}: {headers:?}");
+    }
+}
+
+#[tokio::test]
 async fn cross_site_passwords_are_refused_if_the_browser_may_have_added_them() {
     let server = TestServer::start(&["--cors=*"]).await;
     let mut client = server.client().await;

@@ -193,11 +193,35 @@ fn an_image_does_not_resume_on_loopback_unless_the_member_has_run_there() {
     };
     // The flags of a test name a client URL, as the image of 0.6.0 did.
     assert_eq!(try_start(&scratch, &[], &IMAGE), Ok(()));
-    assert_contains(&decision(), "--listen-client-urls is not set");
+    assert_contains(&decision(), "--listen-peer-urls is not set");
     fs::write(scratch.join("data/loopback-only"), "").expect("written");
     assert_contains(&decision(), "decision: resume");
     assert_eq!(try_start(&scratch, &[], &IMAGE), Ok(()));
     assert_contains(&decision(), "decision: refuse");
+}
+
+/// 0.6.0 applied the variable. To ignore it now would strand the member in a rolling upgrade.
+#[test]
+fn a_member_does_not_resume_without_the_listen_urls_of_an_ignored_variable() {
+    let scratch = Scratch::new();
+    assert_eq!(try_start(&scratch, &[], &[]), Ok(()));
+    for (file, variable, decision) in [
+        ("", "ETCD_LISTEN_PEER_URLS", "refuse"),
+        ("", "ETCD_LISTEN_CLIENT_URLS", "refuse"),
+        (
+            "listen-peer-urls: http://localhost:1",
+            "ETCD_LISTEN_PEER_URLS",
+            "resume",
+        ),
+    ] {
+        fs::write(scratch.join("etcd.yml"), format!("name: default\n{file}")).expect("written");
+        let mut command = Command::new(server_program());
+        command.env_clear().env(variable, "http://0.0.0.0:1");
+        command.args(["--config-file=etcd.yml", "--dry-run"]);
+        let output = command.current_dir(scratch.join(".")).output();
+        let output = String::from_utf8(output.expect("quorate runs").stdout).expect("text");
+        assert_contains(&output, &format!("decision: {decision}"));
+    }
 }
 
 #[test]

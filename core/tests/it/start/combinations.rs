@@ -345,11 +345,11 @@ fn only_an_initialized_member_is_refused_for_lack_of_client_urls() {
     let axes = [
         recovery_flags(),
         directory(&[&NEW[..], &INITIALIZED].concat()),
-        vec![axis(BOTH, |it, to| it.lacks_client_urls = to)],
+        vec![axis(BOTH, |it, to| it.lacks_listen_urls = to)],
     ];
     check_all(axes, |facts, decision| {
-        let is_due = facts.lacks_client_urls && INITIALIZED.contains(&facts.directory.stage);
-        (is_due != (decision == Decision::MissingClientUrls)).then_some("another decision")
+        let is_due = facts.lacks_listen_urls && INITIALIZED.contains(&facts.directory.stage);
+        (is_due != (decision == Decision::MissingListenUrls)).then_some("another decision")
     });
 }
 

@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 use super::Ctl;
 use crate::support::assert_contains;
 use crate::support::cluster::Cluster;
+use crate::support::ctl::with_server;
 use crate::support::exposition::Exposition;
 use crate::support::v3::{
     assert_fails, b64, bytes, connect, delete, get, grant, op, post, put, put_op, put_request,
@@ -360,4 +361,11 @@ async fn bad_rules_are_explained_and_names_stay_text() {
         let response = http.put(&format!("/admin/limits?user={n}"), &most).await;
         assert_eq!(response.status, if n <= 128 { 200 } else { 400 }, "{n}");
     }
+}
+
+#[tokio::test]
+async fn a_prefix_that_looks_like_a_pattern_gets_a_warning() {
+    let (_server, ctl) = with_server(&[]).await;
+    ctl.warns("limit set /events/* --keys 1", "is not a pattern")
+        .await;
 }
