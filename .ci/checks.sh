@@ -17,7 +17,7 @@ gate_format() {
 
 gate_mutants_apply() {
     local patch patches=(sim/mutants/*.patch)
-    ((${#patches[@]} <= 70)) || fail "sim/mutants has ${#patches[@]} patches; keep at most 70"
+    ((${#patches[@]} <= 71)) || fail "sim/mutants has ${#patches[@]} patches; keep at most 71"
     for patch in "${patches[@]}"; do
         git apply --check "$patch" || fail "$patch no longer applies; update it"
     done
