@@ -21,8 +21,8 @@ pub(super) struct Conversion {
     /// etcd's --wal-dir, if it had one
     #[arg(long, value_name = "DIR", value_parser = crate::options::path_or_empty())]
     wal_dir: Option<PathBuf>,
-    /// Read only this one of etcd's two stores
-    #[arg(long, value_name = "STORE", value_parser = ["v2", "v3"])]
+    /// Which of etcd's two stores to read; needed if both have been used
+    #[arg(long, value_name = "STORE", value_parser = ["v2", "v3", "both"])]
     only: Option<String>,
 }
 
@@ -38,18 +38,28 @@ impl Conversion {
         let mut reading = ReadOptions::default();
         reading.wal_dir = self.wal_dir.clone().filter(|it| !it.as_os_str().is_empty());
         reading.stores = match self.only.as_deref() {
-            None => Stores::Both,
+            None | Some("both") => Stores::Both,
             Some("v2") => Stores::V2,
             Some(_) => Stores::V3,
         };
         let progress = output::byte_progress("Reading", None);
         let source = etcd::read_data_dir(data_dir, &reading, |bytes| progress.inc(bytes));
         progress.finish_and_clear();
-        let contents = source.map_err(Error::new)?.contents;
+        let source = source.map_err(Error::new)?;
+        // etcd keeps the v2 keys that it no longer serves, and quorate would show them in v3 too.
+        if self.only.is_none() && source.has_v2_keys && source.revision > 1 {
+            return Err(in_file(data_dir)(
+                "it has v2 keys beside the v3 store; pass --only both if clients still use them, \
+                 or --only v3 to leave them out",
+            ));
+        }
+        let contents = source.contents;
         output::warn_all(&contents.warnings);
         // The user probably chose the wrong store. The message cannot promise that the other has
         // keys: it may be unreadable, or hold its keys only in the WAL.
-        if let Some(store) = self.only.as_ref().filter(|_| contents.header.keys == 0) {
+        if let Some(store @ ("v2" | "v3")) = self.only.as_deref()
+            && contents.header.keys == 0
+        {
             return Err(in_file(data_dir)(format!(
                 "the {store} store has no keys, so no key would be imported; leave out --only, and \
                  if that fails, import another member's directory"

@@ -228,7 +228,7 @@ def check_directory(stack, scratch, binaries, name, rng):
     before, backup = checksums(etcd.data_dir), scratch / "backup"
     command = ["import", "--from-data-dir", etcd.data_dir, "--to-file", backup]
     said = ctl(binaries, *command, "--only=v2", "--dry-run")
-    ctl(binaries, *command)
+    ctl(binaries, *command, "--only=both")
     assert checksums(etcd.data_dir) == before
     assert ("leaves out" in said) == case.has_v3_key, said
     ctl(binaries, "snapshot", "restore", backup, "--data-dir", scratch / "default")

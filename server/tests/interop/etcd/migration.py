@@ -66,6 +66,7 @@ def killed_directories(server, etcd, seed):
             cluster.stop(signal.SIGKILL)
             directory, file = cluster.members[0].data_dir, new_directory() / "backup"
             command = ["--json", "import", f"--from-data-dir={directory}", f"--to-file={file}"]
+            command.append("--only=both")
             summary = json.loads(ctl(server, *command).stdout)
             serves(server, file, expected)
             equal(summary["revision"], revision)

@@ -127,7 +127,7 @@ def no_route_changes_a_decision(server, etcd, seed):
         snapshot, backup = save(etcd, source, ROOT), new_directory() / "backup"
         source.terminate()
         directory = source.members[0].data_dir
-        ctl(server, "import", f"--from-data-dir={directory}", f"--to-file={backup}")
+        ctl(server, "import", f"--from-data-dir={directory}", f"--to-file={backup}", "--only=both")
         for route, file in ("a restore", snapshot), ("an import", backup):
             target.terminate()
             restore(target, f"{server}ctl", file)

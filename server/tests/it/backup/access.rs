@@ -38,7 +38,7 @@ async fn v3_keys_are_not_exposed_to_the_guests_and_roles_of_an_imported_v2_store
         v3::put(&connect(source.address), key, "value").await;
     }
     enable_auth(&source, "alice").await;
-    let mut convert = ctl.command("import --from-data-dir");
+    let mut convert = ctl.command("import --only=both --from-data-dir");
     run(convert.arg(testdata("etcd/stopped")));
     ctl.run("snapshot restore etcd.backup --data-dir=target");
     let target = ctl.serve("target");

@@ -49,7 +49,11 @@ async fn imports_serve_what_etcd_served() {
         let ctl = Ctl::new();
         let directory = copy_fixture(name, ctl.path("etcd"));
         let before = files(&directory);
-        let summary = ctl.json("import --from-data-dir=etcd --dry-run");
+        ctl.fails(
+            "import --from-data-dir=etcd",
+            "or --only v3 to leave them out",
+        );
+        let summary = ctl.json("import --from-data-dir=etcd --only=both --dry-run");
         assert!(!ctl.path("etcd.backup").exists());
         let (_, warnings) = ctl.run("import --from-data-dir=etcd --only=v2 --to-file=v2");
         assert_eq!(
@@ -57,8 +61,8 @@ async fn imports_serve_what_etcd_served() {
             has_v3_keys,
             "{name}: {warnings}"
         );
-        ctl.run("import --from-data-dir=etcd");
-        ctl.fails("import --from-data-dir=etcd", "already exists");
+        ctl.run("import --from-data-dir=etcd --only=both");
+        ctl.fails("import --from-data-dir=etcd --only=both", "already exists");
         assert!(files(&directory) == before);
         ctl.run("snapshot restore etcd.backup --data-dir=data");
         let server = ctl.serve("data");
@@ -161,7 +165,7 @@ fn a_missing_database_is_refused_if_v3_was_used() {
     ctl.fails("import --from-data-dir=partial", "missing or empty");
     assert!(!ctl.path("etcd.backup").exists());
     // Without a snapshot, the WAL holds every write.
-    ctl.run("import --from-data-dir=complete");
+    ctl.run("import --from-data-dir=complete --only=both");
 }
 
 #[test]
@@ -186,11 +190,11 @@ fn the_wal_must_be_present_and_unlocked() {
     let directory = copy_fixture("snapshot-stopped", ctl.path("etcd"));
     let segment = File::open(directory.join(WAL)).expect("the fixture");
     segment.lock().expect("locked");
-    ctl.fails("import --from-data-dir=etcd", "still running");
+    ctl.fails("import --from-data-dir=etcd --only=both", "still running");
     segment.unlock().expect("unlocked");
     fs::rename(directory.join("member/wal"), ctl.path("wal")).expect("moved");
-    ctl.fails("import --from-data-dir=etcd", "--wal-dir");
-    ctl.run("import --from-data-dir=etcd/member --wal-dir=wal");
+    ctl.fails("import --from-data-dir=etcd --only=both", "--wal-dir");
+    ctl.run("import --from-data-dir=etcd/member --only=both --wal-dir=wal");
 }
 
 #[test]
