@@ -64,7 +64,7 @@ fn looks_remote(text: &str) -> bool {
     is_share || has_host
 }
 
-/// The doubt about a key or prefix that is written like a glob or a regular expression.
+/// The warning about a key or prefix that is written like a glob or a regular expression.
 #[must_use]
 pub fn pattern(key: &str) -> Option<String> {
     let is_wildcard = |&(at, character): &(usize, char)| {
@@ -88,7 +88,7 @@ pub fn pattern(key: &str) -> Option<String> {
     ))
 }
 
-/// The doubt about a directory that purging Debian's `etcd-server` would delete.
+/// The error for a directory that purging Debian's `etcd-server` would delete.
 #[must_use]
 pub fn purged_with_etcd(directory: &Path) -> Option<String> {
     is_purged(Path::new("/"), directory).then(|| {
@@ -226,11 +226,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remote_and_unexpanded_paths_are_doubtful() {
-        let doubtful = r"user@nas:/path nas:backups nas1:/b s3:/bucket 10.0.0.1:9000/b //nas/share
+    fn remote_and_unexpanded_paths_are_refused() {
+        let remote = r"user@nas:/path nas:backups nas1:/b s3:/bucket 10.0.0.1:9000/b //nas/share
                          \\nas\share ~/backups $HOME/backups";
         let local = "archive /mnt/nas:1 ./nas:/path backup-2026-03-01T14:30:00Z.db a@b/c";
-        for (paths, expected) in [(doubtful, true), (local, false)] {
+        for (paths, expected) in [(remote, true), (local, false)] {
             for text in paths.split_whitespace() {
                 assert_eq!(path("--to", text.as_ref()).is_some(), expected, "{text}");
             }
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_is_doubtful_and_its_prefix_is_named() {
+    fn a_pattern_is_recognized_and_its_prefix_is_named() {
         for key in "/a/* /a/** /a/*/b /a/? /a/[0-9] /a/{b,c} ^/a/.* /a/%".split(' ') {
             assert!(pattern(key).expect(key).contains("with \"/a/\""), "{key}");
         }

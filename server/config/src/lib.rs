@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
+pub mod ambiguous;
 mod cluster;
 mod command_line;
 mod compat;
@@ -18,7 +19,6 @@ mod data_dir;
 mod discovery;
 pub mod dns;
 mod document;
-pub mod doubts;
 mod environment;
 mod exposure;
 mod file;
@@ -147,12 +147,12 @@ pub fn parse_as(
     }
     let (flags, for_etcd) = collect(given, &mut warnings);
     exposure::check(&flags, &mut warnings);
-    doubts::check_amounts(&flags, &mut warnings);
-    doubts::check_paths(&flags, &mut warnings);
+    ambiguous::check_amounts(&flags, &mut warnings);
+    ambiguous::check_paths(&flags, &mut warnings);
     let mut settings = check_all(flags.clone(), &mut warnings)?;
     exposure::check_ignored(&for_etcd, &flags, &settings.data_dir, &mut warnings);
     settings.lacks_listen_urls |= exposure::loses_listeners(&for_etcd, &flags);
-    doubts::check_one_cluster(&settings.data_dir, &mut warnings);
+    ambiguous::check_one_cluster(&settings.data_dir, &mut warnings);
     if let Some(trace) = &mut settings.trace {
         trace.variables = otel::OtelVariables::read(&sources.environment, &mut warnings);
     }

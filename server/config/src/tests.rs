@@ -7,8 +7,8 @@ use quorate_runtime::PeerTls;
 use super::table::State;
 use super::*;
 
+mod ambiguous;
 mod discovery;
-mod doubts;
 mod exposure;
 mod files;
 mod history;

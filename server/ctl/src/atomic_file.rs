@@ -14,7 +14,7 @@ pub(crate) fn in_file<E: std::fmt::Display>(path: &Path) -> impl Fn(E) -> Error 
 
 /// Refuses a path to write to that was meant as something else, such as `user@nas:/path`.
 pub(crate) fn check_local(setting: &str, path: &Path) -> Result<()> {
-    let problem = quorate_config::doubts::path(setting, path);
+    let problem = quorate_config::ambiguous::path(setting, path);
     problem.map_or(Ok(()), |problem| Err(Error::new(problem)))
 }
 

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{ArgGroup, Args, Subcommand};
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
-use quorate_config::doubts::pattern;
+use quorate_config::ambiguous::pattern;
 use quorate_health::usage::RuleUse;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, json};
@@ -72,7 +72,8 @@ impl Command {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
         // Nothing else would show that the rule limits no key.
         if let Self::Set(set) = &self
-            && let Some(mistake) = set.subject.prefix.as_deref().and_then(pattern)
+            && let Some(prefix) = &set.subject.prefix
+            && let Some(mistake) = pattern(&prefix.to_string_lossy())
         {
             output::warn_escaped([mistake]);
         }

@@ -1,12 +1,9 @@
-//! Reads input files up to a limit, so that an endless one is refused.
+//! Opens an input file, and reads its start, so that an endless one is refused by its format.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::AsFd as _;
 use std::path::Path;
-
-/// Far more than any certificate.
-const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The start of an input, by which its format is recognized before the rest is read.
 pub(crate) const START_BYTES: u64 = 64 << 10;
@@ -24,13 +21,4 @@ pub(crate) fn start(input: impl Read) -> io::Result<Vec<u8>> {
     let mut start = Vec::new();
     input.take(START_BYTES).read_to_end(&mut start)?;
     Ok(start)
-}
-
-pub(crate) fn small_file(path: &Path) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (File::open(path)?.take(SMALL_FILE_BYTES_MAX + 1), Vec::new());
-    file.read_to_end(&mut bytes)?;
-    if file.limit() == 0 {
-        return Err(io::Error::other("it exceeds 1 MiB; check the file's name"));
-    }
-    Ok(bytes)
 }

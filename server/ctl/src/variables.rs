@@ -4,7 +4,7 @@
 use std::env;
 
 use quorate_client::parse_bool;
-use quorate_config::doubts::closest;
+use quorate_config::ambiguous::closest;
 
 use crate::error::{Error, Result};
 use crate::options::{VARIABLES, variable};

@@ -12,7 +12,7 @@ mod runtime_options;
 use std::path::Path;
 
 use quorate_backup::etcd::DIRECTORY_BACKUP;
-use quorate_config::doubts::purged_with_etcd;
+use quorate_config::ambiguous::purged_with_etcd;
 use quorate_core::start::{self, Action, Decision, Stage};
 use quorate_runtime::{DirectoryState, Inspection, StartError, is_formatted};
 use quorate_storage::layout::WAL;

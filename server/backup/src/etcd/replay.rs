@@ -210,7 +210,7 @@ mod tests {
         }
         let mut v3 = V3Store::default();
         v3.minor_version = Some(6);
-        let members = run(Snapshot::default(), log, true, Some(&mut v3))
+        let members = run(Snapshot::default(), log, Some(&mut v3))
             .unwrap()
             .members;
         let names: Vec<_> = members.iter().map(|member| &*member.name).collect();

@@ -12,7 +12,7 @@ use quorate_backup::archive::writer::{self, Clock, Settings, Status};
 use quorate_backup::archive::{Archive, Location, time_text};
 use quorate_client::parse_duration;
 use quorate_config::logging;
-use quorate_config::{LogFormat, doubts};
+use quorate_config::{LogFormat, ambiguous};
 use rustix::fs::Mode;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -126,7 +126,8 @@ impl Run {
 
     fn ambiguous_times(&self) -> Vec<String> {
         let (retention, full_interval) = (&self.retention, &self.full_interval);
-        let mut problems = Vec::from_iter(doubts::bare_retention("--retention", &retention.text));
+        let mut problems =
+            Vec::from_iter(ambiguous::bare_retention("--retention", &retention.text));
         if let Ok(seconds @ ..BARE_INTERVAL_MIN) = full_interval.text.parse::<u64>() {
             problems.push(format!(
                 "--full-interval={seconds} has no unit; write {seconds}h for hours or {seconds}s \
@@ -174,7 +175,7 @@ impl Destination {
         let has_aws = env::vars_os().any(|(name, value)| !value.is_empty() && is_aws(name));
         let may_be_bucket = matches!(directory.components().next(), Some(Component::Normal(_)));
         let to = &self.to;
-        if let Some(problem) = doubts::path("--to", directory) {
+        if let Some(problem) = ambiguous::path("--to", directory) {
             Some(problem)
         } else if self.s3.is_given() {
             Some(format!(
@@ -187,7 +188,7 @@ impl Destination {
                  s3://{to} for a bucket, or ./{to} for the directory"
             ))
         } else {
-            doubts::purged_with_etcd(directory)
+            ambiguous::purged_with_etcd(directory)
         }
     }
 

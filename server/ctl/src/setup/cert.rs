@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use quorate_core::start::Permit;
+use quorate_runtime::tls::PemFile;
+use quorate_util::files::read_limited;
 
 use super::authority::{self, Certificate, SERVER};
 use super::directory::Directory;
@@ -16,7 +18,6 @@ use super::settings::{Flags, Settings};
 use super::update::{Purpose, Update, record_current};
 use crate::atomic_file::in_file;
 use crate::error::{Error, Result};
-use crate::local_input;
 use crate::options::Options;
 use crate::output::{counted, warn_escaped};
 
@@ -324,7 +325,7 @@ fn revoke(directory: &mut Directory, names: &[String]) -> Result<Report> {
 fn certificates_of(directory: &Directory, name: &str) -> Result<Vec<Certificate>> {
     if name.contains('/') {
         let path = Path::new(name);
-        let bytes = local_input::small_file(path).map_err(in_file(path))?;
+        let bytes = read_limited(path, PemFile::BYTES_MAX).map_err(in_file(path))?;
         let text = String::from_utf8_lossy(&bytes);
         let own = issued::own_authorities(directory)?;
         let is_issued = |it: &Certificate| own.contains(&it.issuer) && !own.contains(&it.name);

@@ -114,7 +114,7 @@ impl Restore {
             check_unused(self.data_dir.get_or_insert(configuration.data_dir.clone()))?;
         }
         let data_dir = self.data_dir()?;
-        if config::doubts::purged_with_etcd(&data_dir).is_some() {
+        if config::ambiguous::purged_with_etcd(&data_dir).is_some() {
             return Err(in_file(&data_dir)(
                 "purging Debian's package etcd-server deletes /var/lib/etcd, and the restored \
                  data with it; restore to another directory, such as /var/lib/quorate, and make \

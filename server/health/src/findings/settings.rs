@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_client::parse_duration;
-use quorate_config::doubts;
+use quorate_config::ambiguous;
 
 use super::finding::{Finding, Note, Remedy, Severity};
 use super::survey::{Member, Survey};
@@ -18,7 +18,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     // Keys that match, or calls for them, show that a prefix is meant literally.
     let rules = survey.running().flat_map(|(_, status)| &status.limits);
     let unused = rules.filter(|it| it.used_keys.unwrap_or(it.admitted) == 0);
-    let patterns = unused.filter_map(|rule| doubts::pattern(rule.prefix.as_ref()?));
+    let patterns = unused.filter_map(|rule| ambiguous::pattern(rule.prefix.as_ref()?));
     let mut findings = Vec::from_iter(BTreeSet::from_iter(patterns).into_iter().map(|problem| {
         let cause = format!("in a rule of `quoratectl limit`, {problem}");
         let fix = "remove the rule, and set it again";

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::Ctl;
 use crate::support::assert_contains;
 use crate::support::cluster::Cluster;
-use crate::support::ctl::with_server;
+use crate::support::ctl::with_cluster;
 use crate::support::exposition::Exposition;
 use crate::support::v3::{
     assert_fails, b64, bytes, connect, delete, get, grant, op, post, put, put_op, put_request,
@@ -364,8 +364,13 @@ async fn bad_rules_are_explained_and_names_stay_text() {
 }
 
 #[tokio::test]
-async fn a_prefix_that_looks_like_a_pattern_gets_a_warning() {
-    let (_server, ctl) = with_server(&[]).await;
+async fn a_prefix_that_looks_like_a_pattern_is_reported_at_once_and_by_doctor() {
+    let (cluster, ctl) = with_cluster(1, &[]).await;
     ctl.warns("limit set /events/* --keys 1", "is not a pattern")
         .await;
+    let is_reported = async || {
+        let report = ctl.spawn("doctor").finish().await.stdout;
+        report.contains("\"/events/\"")
+    };
+    cluster.eventually("the finding", is_reported).await;
 }

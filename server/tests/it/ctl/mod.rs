@@ -4,7 +4,6 @@ mod bench;
 mod clocks;
 mod commands;
 mod doctor;
-mod doubts;
 mod failover;
 mod health;
 mod history;
