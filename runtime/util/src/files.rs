@@ -15,8 +15,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const PIPE_TIMEOUT: Duration = Duration::from_secs(5);
 const PIPE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Reads a file that a user has named. Fails if it has more than `bytes_max`, or is a pipe or device
-/// that does not end within five seconds. Blocks.
+/// Reads a file that a user has named. Fails if it has more than `bytes_max`, or is a pipe or
+/// device that does not end within five seconds. Blocks.
 pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     // Without this flag, opening a pipe waits for a writer, and reading it for data.
     let nonblocking = OFlags::NONBLOCK.bits().cast_signed();

@@ -112,8 +112,8 @@ pub(super) fn check_ignored(
             continue;
         };
         let text = format!(
-            "{}={:?} {problem}, but would be ignored beside the file, as in etcd; set {name} in the \
-             file to the value that you want, and unset the variable",
+            "{}={:?} {problem}, but would be ignored beside the file, as in etcd; set {name} in \
+             the file to the value that you want, and unset the variable",
             variable.source(),
             variable.masked_value()
         );

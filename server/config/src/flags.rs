@@ -94,8 +94,8 @@ pub(super) struct Flags {
 
 impl Flags {
     /// Adds one value. Within a layer the last one counts, but an alias is an error, and so are two
-    /// keys of a file that disagree. An empty value counts as not given, except for boolean, refused
-    /// and `CLEARABLE` flags.
+    /// keys of a file that disagree. An empty value counts as not given, except for boolean,
+    /// refused and `CLEARABLE` flags.
     pub(super) fn add(&mut self, setting: Setting) -> Result<(), UsageError> {
         let (flag, name) = (setting.flag, setting.flag.current_name());
         let clears = CLEARABLE.contains(&name) || flag.state == State::Refused;

@@ -152,8 +152,8 @@ const MEMBER: &[Flag] = &[
     flag(Supported, "listen-client-urls", "URLS", "http://127.0.0.1:2379",
         "Comma-separated URLs to listen on for client traffic."),
     flag(Supported, "listen-client-http-urls", "URLS", "",
-        "Further URLs for probes, metrics and the JSON gateway, and for v2 if --enable-v2 is given. \
-         Unlike in etcd, --listen-client-urls still serve HTTP too."),
+        "Further URLs for probes, metrics and the JSON gateway, and for v2 if --enable-v2 is \
+         given. Unlike in etcd, --listen-client-urls still serve HTTP too."),
     flag(Supported, "listen-peer-urls", "URLS", "http://localhost:2380",
         "URLs to listen on for peer traffic (QUIC, so UDP)."),
     flag(Supported, "heartbeat-interval", "MS", "100", "Milliseconds between heartbeats."),
@@ -347,7 +347,8 @@ const SECURITY: &[Flag] = &[
     flag(Supported, "bcrypt-cost", "COUNT", "10",
         "Cost of hashing a new password, from 4 to 12; up to 31 counts as 12."),
     flag(Supported, "cors", "ORIGINS", "",
-        "Comma-separated origins of other web pages that may use this server, or * for all [none]."),
+        "Comma-separated origins of other web pages that may use this server, or * for all \
+         [none]."),
     flag(Supported, "host-whitelist", "HOSTS", "",
         "Comma-separated Host header values accepted without TLS, or * for all [for browsers, \
          addresses and the advertised names; for other clients, all]."),
@@ -481,8 +482,8 @@ const EXPERIMENTS: &[Flag] = &[
         "experimental-enable-v2v3",
         "PREFIX",
         "",
-        "v2 clients would not find the keys that etcd keeps below that prefix; remove the flag, and \
-         write those keys again through v2",
+        "v2 clients would not find the keys that etcd keeps below that prefix; remove the flag, \
+         and write those keys again through v2",
     ),
     ignored("experimental-initial-corrupt-check", ""),
     ignored("experimental-max-learners", "COUNT"),

@@ -5,6 +5,7 @@ use crate::auth::{as_root, create_users_and_roles};
 use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::harness::TestServer;
+use crate::support::process::Process;
 
 type Headers = &'static [(&'static str, &'static str)];
 
@@ -93,8 +94,9 @@ async fn no_other_site_is_allowed_by_default() {
 #[tokio::test]
 async fn a_page_cannot_reach_the_keys_by_dns_rebinding() {
     const BROWSER: (&str, &str) = ("Accept-Language", "");
-    let server = TestServer::start(&["--advertise-client-urls=http://kv.example:2379"]).await;
-    let mut client = server.client().await;
+    let (_scratch, server) =
+        Process::in_scratch(&["--advertise-client-urls=http://kv.example:2379"]);
+    let mut client = Client::connect(server.address).await;
     let cases: [(&str, Headers, u16); 8] = [
         ("b.example:2379", &[BROWSER], 421),
         ("b.example", &[BROWSER, FOREIGN], 421),

@@ -92,6 +92,8 @@ pub struct DataDir {
     pub assumed_clock: Option<i64>,
     /// Whether etcd's v2 store has keys, even if they were left out.
     pub has_v2_keys: bool,
+    /// Whether its v3 store has keys that were read.
+    pub has_v3_keys: bool,
     /// The v3 revision.
     pub revision: i64,
     /// The revision of the v3 users and roles.
@@ -127,6 +129,7 @@ pub fn read_data_dir(
         Stores::V3 => (Store::default(), v2_keys),
     };
     let cluster_id = replayed.metadata.cluster_id;
+    let has_v3_keys = !v3.keys.is_empty();
     let (revision, auth_revision) = (v3.revision, v3.accounts.revision);
     let v2 =
         v2_records::convert(store, cluster_id, now).map_err(|error| with_path(data_dir, error))?;
@@ -153,6 +156,7 @@ pub fn read_data_dir(
         is_unused_restore: replayed.is_unused_restore,
         assumed_clock,
         has_v2_keys: v2_keys > 0,
+        has_v3_keys,
         revision,
         auth_revision,
     })

@@ -21,7 +21,7 @@ pub(super) struct Conversion {
     /// etcd's --wal-dir, if it had one
     #[arg(long, value_name = "DIR", value_parser = crate::options::path_or_empty())]
     wal_dir: Option<PathBuf>,
-    /// Which of etcd's two stores to read; needed if both have been used
+    /// Which of etcd's two stores to read; needed if both have keys
     #[arg(long, value_name = "STORE", value_parser = ["v2", "v3", "both"])]
     only: Option<String>,
 }
@@ -47,9 +47,9 @@ impl Conversion {
         progress.finish_and_clear();
         let source = source.map_err(Error::new)?;
         // etcd keeps the v2 keys that it no longer serves, and quorate would show them in v3 too.
-        if self.only.is_none() && source.has_v2_keys && source.revision > 1 {
+        if self.only.is_none() && source.has_v2_keys && source.has_v3_keys {
             return Err(in_file(data_dir)(
-                "it has v2 keys beside the v3 store; pass --only both if clients still use them, \
+                "it has both v2 and v3 keys; pass --only both if clients still use the v2 keys, \
                  or --only v3 to leave them out",
             ));
         }

@@ -1,4 +1,4 @@
-//! Tests that the auth revision, which ends the JWTs of other issuers, survives a change of cluster.
+//! Tests that the auth revision, which ends the JWTs of other issuers, survives a migration.
 
 use std::fs::File;
 

@@ -49,10 +49,11 @@ async fn imports_serve_what_etcd_served() {
         let ctl = Ctl::new();
         let directory = copy_fixture(name, ctl.path("etcd"));
         let before = files(&directory);
-        ctl.fails(
-            "import --from-data-dir=etcd",
-            "or --only v3 to leave them out",
-        );
+        let unasked = "import --from-data-dir=etcd --dry-run";
+        match has_v3_keys {
+            true => ctl.fails(unasked, "or --only v3 to leave them out"),
+            false => drop(ctl.run(unasked)),
+        }
         let summary = ctl.json("import --from-data-dir=etcd --only=both --dry-run");
         assert!(!ctl.path("etcd.backup").exists());
         let (_, warnings) = ctl.run("import --from-data-dir=etcd --only=v2 --to-file=v2");
@@ -200,7 +201,7 @@ fn the_wal_must_be_present_and_unlocked() {
 #[test]
 fn the_commands_in_the_servers_refusal_work() {
     let ctl = Ctl::new();
-    let directory = copy_fixture("stopped", ctl.path("it's $old/"));
+    let directory = copy_fixture("killed", ctl.path("it's $old/"));
     let refusal = crate::support::process::command(&directory, &[])
         .output()
         .expect("the process runs");
