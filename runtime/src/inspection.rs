@@ -4,11 +4,11 @@
 use std::io;
 use std::path::Path;
 
-use quorate_core::DiskId;
-use quorate_core::membership::Membership;
+use quorate_core::membership::{Identity, Membership};
 use quorate_core::start::{
     self, Action, Address, Decision, Facts, Flags, Force, Need, Peer, PeerState,
 };
+use quorate_storage::replaced::Successor;
 use tracing::{info, warn};
 
 use crate::config::{ExtendedOptions, Options};
@@ -38,6 +38,8 @@ pub struct Inspection {
     contents: Contents,
     /// Read together with the log.
     membership: Option<Membership>,
+    /// The cluster that a queried peer has put in the place of this member's.
+    pub(crate) successor: Option<Successor>,
 }
 
 impl Inspection {
@@ -54,6 +56,7 @@ impl Inspection {
             extended,
             contents,
             membership: None,
+            successor: None,
         }
     }
 
@@ -137,7 +140,7 @@ impl Inspection {
             false,
         )?;
         let is_original = |response: &Response| match response {
-            Response::Hello { disk, .. } => *disk == enrollment.me.disk,
+            Response::Hello { sender, .. } => sender.disk == enrollment.me.disk,
             Response::Silence | Response::Own | Response::Starting => false,
         };
         Ok(if responses.iter().any(is_original) {
@@ -149,7 +152,7 @@ impl Inspection {
         })
     }
 
-    fn query_peers(&self) -> Result<Vec<Peer>, StartError> {
+    fn query_peers(&mut self) -> Result<Vec<Peer>, StartError> {
         let targets = self.targets();
         let urls = Vec::from_iter(targets.iter().flat_map(|it| it.urls.clone()));
         // A survivor that is missed would serve beside this one.
@@ -160,15 +163,35 @@ impl Inspection {
             for (url, response) in target.urls.into_iter().zip(&mut responses) {
                 if target.peer.state == PeerState::Absent {
                     target.peer.url = url;
-                    target.peer.state = self.state_of(&response, target.disk);
-                    if let Response::Hello { cluster_id, .. } = response {
-                        target.peer.cluster_id = cluster_id;
-                    }
+                    self.describe(&mut target.peer, target.identity.as_ref(), response);
                 }
             }
             target.peer
         });
         Ok(peers.collect())
+    }
+
+    fn describe(&mut self, peer: &mut Peer, listed: Option<&Identity>, response: Response) {
+        peer.state = self.state_of(&response, listed);
+        let Response::Hello {
+            sender,
+            cluster_id,
+            replaces,
+            committed,
+            ..
+        } = response
+        else {
+            return;
+        };
+        (peer.cluster_id, peer.committed) = (cluster_id, committed);
+        let is_listed = listed.is_some_and(|it| (it.disk, it.key) == (sender.disk, sender.key));
+        if let Some(id) = cluster_id
+            && is_listed
+            && replaces == Some(self.facts.directory.cluster_id)
+        {
+            peer.sends_notice = true;
+            self.successor = Some(Successor::new(id, sender.name));
+        }
     }
 
     fn targets(&self) -> Vec<Target> {
@@ -195,24 +218,24 @@ impl Inspection {
             Target {
                 peer,
                 urls: member.peer_urls.iter().chain(moved).cloned().collect(),
-                disk: member.identity.as_ref().map(|it| it.disk),
+                identity: member.identity.clone(),
             }
         });
         targets.collect()
     }
 
-    fn state_of(&self, response: &Response, listed_disk: Option<DiskId>) -> PeerState {
+    fn state_of(&self, response: &Response, listed: Option<&Identity>) -> PeerState {
         let enrollment = self.contents.enrollment.as_ref();
         let own_token = enrollment.map_or(&self.options.token, |it| &it.bootstrap.token);
         match response {
             Response::Silence | Response::Own => PeerState::Absent,
             Response::Starting => PeerState::Starting,
-            Response::Hello { disk, token, .. } => match token {
+            Response::Hello { sender, token, .. } => match token {
                 Some(token) if token == own_token => PeerState::SameCluster,
                 Some(token) if Origin::of_token(token).is_some() => PeerState::ForcedCluster,
                 Some(_) => PeerState::OtherCluster,
                 // A member's transport runs a moment before it knows its cluster.
-                None if Some(*disk) == listed_disk => PeerState::Starting,
+                None if listed.is_some_and(|it| it.disk == sender.disk) => PeerState::Starting,
                 None => PeerState::Absent,
             },
         }
@@ -224,7 +247,7 @@ impl Inspection {
 struct Target {
     peer: Peer,
     urls: Vec<String>,
-    disk: Option<DiskId>,
+    identity: Option<Identity>,
 }
 
 fn flags(options: &Options, extended: &ExtendedOptions) -> Flags {

@@ -20,7 +20,7 @@ use crate::mailbox::inbox::Inbox;
 use crate::metrics::Metrics;
 use crate::storage::directory::state::is_formatted;
 use crate::storage::directory::wal_dir::MisplacedLog;
-use crate::storage::directory::{DataDir, contents};
+use crate::storage::directory::{DataDir, contents, mark_replaced};
 use crate::storage::recovery::RecoveredState;
 use crate::transport::StartingPort;
 use crate::util::clock::Clock;
@@ -108,6 +108,9 @@ fn decide(
         let decision = inspection.decide()?;
         let action = decision.action();
         if action == Action::Refuse {
+            if let (Decision::NoticeReceived, Some(successor)) = (decision, &inspection.successor) {
+                mark_replaced(&options.data_dir, successor)?;
+            }
             return Err(inspection.into_error(decision));
         } else if decision == Decision::YieldToPeer {
             (*port, has_yielded) = (None, true);

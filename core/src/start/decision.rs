@@ -115,8 +115,13 @@ pub enum Decision {
     CorruptLog,
     /// Refuse to force a second survivor.
     AlreadyForced,
+    /// The same, and record that the first one has [replaced](super::Peer::sends_notice) this
+    /// member's cluster. Otherwise a supervisor would force this member once that one restarts.
+    NoticeReceived,
     /// Refuse to force a member while its cluster has a majority without it.
     MajorityRuns,
+    /// Refuse to force a member while another responds that has committed writes which it lacks.
+    PeerIsAhead,
     /// Refuse `--replaces-cluster` for restored or converted data, which can stop no old member.
     NothingToReplace,
     /// Refuse to guess whether etcd's v2 keys are still in use.
@@ -161,7 +166,9 @@ impl Decision {
             | Self::EmptyLog
             | Self::CorruptLog
             | Self::AlreadyForced
+            | Self::NoticeReceived
             | Self::MajorityRuns
+            | Self::PeerIsAhead
             | Self::NothingToReplace
             | Self::UndecidedV2Keys
             | Self::PurgedWithEtcd => Action::Refuse,

@@ -4,6 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::EtcdDirectory;
+use crate::ids::Index;
 
 /// The input of [`decide`](super::decide).
 #[derive(Clone, Debug, Default)]
@@ -224,6 +225,8 @@ pub struct Log {
     pub is_empty: bool,
     /// Whether synced entries are lost, which only a leader can repair.
     pub is_corrupt: bool,
+    /// The index of its last entry.
+    pub last: Index,
 }
 
 /// The result when the other members dial this member's peer URLs.
@@ -252,6 +255,10 @@ pub struct Peer {
     pub state: PeerState,
     /// The ID of the cluster that runs there, if it has told.
     pub cluster_id: Option<u64>,
+    /// The last index that it knows to be committed. Zero from releases up to 0.6.0.
+    pub committed: Index,
+    /// Whether it has proved to be the listed member, and has replaced this member's cluster.
+    pub sends_notice: bool,
 }
 
 /// The process behind a peer URL.

@@ -156,6 +156,9 @@ fn force(facts: &Facts) -> Result<Decision, Need> {
         Decision::ForceCopy
     } else if named.is_none() && !is_transferred_elsewhere(facts) && majority_runs(facts)? {
         Decision::MajorityRuns
+    } else if named.is_none() && !is_transferred_elsewhere(facts) && peer_ahead(facts)?.is_some() {
+        // A supervisor repeats a refused start, and the restart of one member ends the majority.
+        Decision::PeerIsAhead
     } else {
         other_survivor(facts)?.unwrap_or(Decision::Force)
     })
@@ -171,12 +174,21 @@ fn is_transferred_elsewhere(facts: &Facts) -> bool {
 fn majority_runs(facts: &Facts) -> Result<bool, Need> {
     let own_vote = usize::from(facts.log.ok_or(Need::Log)?.is_voter);
     let voters = peers(facts)?.iter().filter(|it| it.is_voter);
+    let running = voters.clone().filter(|it| runs_old_cluster(facts, it));
+    Ok(2 * running.count() > own_vote + voters.count())
+}
+
+/// A running member that has committed entries beyond the end of this member's log.
+pub(super) fn peer_ahead(facts: &Facts) -> Result<Option<&Peer>, Need> {
+    let last = facts.log.ok_or(Need::Log)?.last;
+    let is_ahead = |it: &&Peer| runs_old_cluster(facts, it) && it.committed > last;
+    Ok(peers(facts)?.iter().find(is_ahead))
+}
+
+fn runs_old_cluster(facts: &Facts, peer: &Peer) -> bool {
     // Unrelated clusters can share a token. Releases up to 0.4.0 send no ID.
-    let runs = |it: &&Peer| {
-        it.state == PeerState::SameCluster
-            && (it.cluster_id).is_none_or(|id| id == facts.directory.cluster_id)
-    };
-    Ok(2 * voters.clone().filter(runs).count() > own_vote + voters.count())
+    peer.state == PeerState::SameCluster
+        && (peer.cluster_id).is_none_or(|id| id == facts.directory.cluster_id)
 }
 
 /// Keeps two survivors from both being forced, even at the same moment.
@@ -187,6 +199,11 @@ fn majority_runs(facts: &Facts) -> Result<bool, Need> {
 fn other_survivor(facts: &Facts) -> Result<Option<Decision>, Need> {
     let peers = peers(facts)?;
     let mut starting = peers.iter().filter(|it| it.state == PeerState::Starting);
+    let directory = &facts.directory;
+    let is_old_member = directory.stage == Stage::Initialized && directory.replacement.is_none();
+    if is_old_member && peers.iter().any(|it| it.sends_notice) {
+        return Ok(Some(Decision::NoticeReceived));
+    }
     if peers.iter().any(|it| it.state == PeerState::ForcedCluster) {
         return Ok(Some(Decision::AlreadyForced));
     }

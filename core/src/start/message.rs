@@ -6,6 +6,7 @@
 use alloc::format;
 use alloc::string::{String, ToString as _};
 
+use super::member::peer_ahead;
 use super::new_member::ignored_data;
 use super::{Action, Decision, Facts, Files, Force, OtherKind, PeerState, Permit, Replacement};
 
@@ -172,10 +173,22 @@ impl Decision {
                  is down. To join its cluster, {REJOIN}",
                 peer_in(facts, PeerState::ForcedCluster)
             ),
+            Self::NoticeReceived => &format!(
+                "the member at {} already serves a forced cluster, which has replaced this one. \
+                 This member keeps its data, and does not start again. Remove --force-new-cluster. \
+                 To join that cluster, {REJOIN}",
+                peer_in(facts, PeerState::ForcedCluster)
+            ),
+            Self::PeerIsAhead => &format!(
+                "the member at {} runs, and has acknowledged writes that this one lacks. Remove \
+                 --force-new-cluster now, or it takes effect once that member is down. If the \
+                 majority is lost for good, `quoratectl doctor` names the survivor to force",
+                (peer_ahead(facts).ok().flatten()).map_or("", |it| &it.url)
+            ),
             Self::MajorityRuns => &format!(
                 "a majority of cluster {cluster:x} runs without this member, including the one at \
                  {}, so nothing needs to be recovered. Remove --force-new-cluster now, or it takes \
-                 effect once that majority is down. Only to give up the writes that this member \
+                 effect when the others are down. Only to give up the writes that this member \
                  lacks, stop the other members, and then start it with the flag",
                 peer_in(facts, PeerState::SameCluster)
             ),

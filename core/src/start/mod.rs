@@ -24,8 +24,10 @@
 //! * A directory that is known to be a copy never joins the cluster that it came from.
 //! * Of the survivors of one cluster that can reach each other, at most one is forced. Of two
 //!   that meet later, one stops, unless both clusters have regrown.
-//! * A member is not forced out of a cluster whose majority responds, unless `--replaces-cluster`
-//!   names that cluster. A copy at another address can be forced.
+//! * A member is not forced out of a cluster whose majority responds, or beside a member with
+//!   committed writes that it lacks, unless `--replaces-cluster` names that cluster. A copy at
+//!   another address can be forced.
+//! * A member that was refused because a survivor has replaced its cluster is not forced later.
 //! * A new `--replaces-cluster` names the right cluster, or stops the start.
 //! * No data is created where removing a package would delete it.
 //! * The advice of a refusal is safe even if a supervisor restarts the member between its steps.

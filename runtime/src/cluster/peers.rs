@@ -150,6 +150,7 @@ impl Peers {
         };
         let has_leader = replica.raft().leader().is_some();
         transport.set_state(replica.membership().format(), has_leader);
+        transport.set_committed(replica.raft().committed());
         let directory = replica.peer_directory();
         match &self.directory {
             Some(known) if Arc::ptr_eq(known, directory) => return,

@@ -298,6 +298,15 @@ fn is_reserved_name(name: &str) -> bool {
     known.contains(&name) || is_storage_name(name)
 }
 
+/// Records the successor of a member that is not running.
+pub(crate) fn mark_replaced(
+    path: &Path,
+    successor: &replaced::Successor,
+) -> Result<(), StartError> {
+    let _lock = lock(path)?;
+    replaced::mark::<Identity>(&layout(path), successor)
+}
+
 fn layout(path: &Path) -> Layout {
     Layout::new(path.to_owned(), Os::disk())
 }

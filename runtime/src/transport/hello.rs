@@ -11,7 +11,7 @@
 use quinn::{Connection, RecvStream, SendStream};
 use quorate_core::membership::ClusterFormat;
 use quorate_core::start::Standing;
-use quorate_core::{MemberIdentity, NodeId};
+use quorate_core::{Index, MemberIdentity, NodeId};
 use ring::signature::{ED25519, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
@@ -64,7 +64,11 @@ pub(super) struct Hello {
     /// Encoded after the extension, by initialized members from protocol version 7 on.
     #[serde(skip)]
     pub(super) lineage: Option<Lineage>,
-    /// Encoded after the lineage, by a forced survivor. Releases up to 0.6.0 ignore it.
+    /// The last index that the sender knows to be committed. It follows the lineage, and releases
+    /// up to 0.6.0 neither send nor read it.
+    #[serde(skip)]
+    pub(super) committed: Index,
+    /// Encoded after that, and set by a forced survivor.
     #[serde(skip)]
     pub(super) standing: Option<Standing>,
 }
@@ -100,15 +104,12 @@ impl Hello {
     }
 
     fn encode(&self) -> postcard::Result<Vec<u8>> {
-        match (&self.extension, &self.lineage, &self.standing) {
-            (Some(extension), Some(lineage), Some(standing)) => {
-                postcard::to_allocvec(&(self, extension, lineage, standing))
+        match (&self.extension, &self.lineage) {
+            (Some(extension), Some(lineage)) => {
+                postcard::to_allocvec(&(self, extension, lineage, self.committed, &self.standing))
             }
-            (Some(extension), Some(lineage), None) => {
-                postcard::to_allocvec(&(self, extension, lineage))
-            }
-            (Some(extension), None, _) => postcard::to_allocvec(&(self, extension)),
-            (None, ..) => postcard::to_allocvec(self),
+            (Some(extension), None) => postcard::to_allocvec(&(self, extension)),
+            (None, _) => postcard::to_allocvec(self),
         }
     }
 }
@@ -260,7 +261,7 @@ fn parse(bytes: &[u8]) -> Result<Hello, Failure> {
     let (lineage, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
     hello.lineage = Some(lineage);
     if !rest.is_empty() {
-        hello.standing = Some(postcard::from_bytes(rest).map_err(malformed)?);
+        (hello.committed, hello.standing) = postcard::from_bytes(rest).map_err(malformed)?;
     }
     Ok(hello)
 }
@@ -287,6 +288,7 @@ mod tests {
             to: Some("b".to_owned()),
             extension: None,
             lineage: None,
+            committed: Default::default(),
             standing: None,
         }
     }

@@ -293,6 +293,11 @@ impl Transport {
         self.network.has_leader.store(has_leader, Ordering::Relaxed);
     }
 
+    /// Sets the commit index that hellos report, so that a member which lacks it is not forced.
+    pub(crate) fn set_committed(&self, index: quorate_core::Index) {
+        self.network.committed.store(index.0, Ordering::Relaxed);
+    }
+
     pub(crate) fn request_join(&self, url: String, delay: Duration) {
         let network = Arc::clone(&self.network);
         self.network.spawn(async move {

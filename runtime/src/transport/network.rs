@@ -49,6 +49,7 @@ pub(super) struct Network {
     pub(super) awaits_cluster: bool,
     pub(super) predecessor: Option<Predecessor>,
     pub(super) has_leader: AtomicBool,
+    pub(super) committed: AtomicU64,
     /// The active cluster format, which is the lowest that peers may use.
     pub(super) format: AtomicU8,
     format_max: ClusterFormat,
@@ -100,6 +101,7 @@ impl Network {
             awaits_cluster: options.peers.is_empty(),
             predecessor: options.predecessor,
             has_leader: AtomicBool::new(false),
+            committed: AtomicU64::new(0),
             format: AtomicU8::new(ClusterFormat::V1.0),
             format_max: options.format_max,
             initial_token: options.token,
@@ -162,6 +164,7 @@ impl Network {
                 cluster_id: cluster.bootstrap.cluster_id(),
                 replaces: predecessor.map(Predecessor::cluster_id),
             }),
+            committed: quorate_core::Index(self.committed.load(Ordering::Relaxed)),
             standing: cluster.and(predecessor).and_then(|it| it.standing(self)),
         }
     }

@@ -137,6 +137,7 @@ async fn greet(network: &Network, host: &str, address: SocketAddr) -> Option<Hel
         cluster: None,
         extension: None,
         lineage: None,
+        committed: Default::default(),
         standing: None,
         ..network.hello(None)
     };

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::DiskId;
+use quorate_core::{Index, MemberIdentity};
 use quorate_util::DnsCache;
 use quorate_util::addresses::listens_at;
 use tokio::io::Interest;
@@ -39,11 +39,15 @@ pub(crate) enum Response {
     /// A [`StartingPort`](super::StartingPort).
     Starting,
     Hello {
-        disk: DiskId,
+        /// The hello is signed with its key.
+        sender: MemberIdentity,
         /// `None` until the sender is in a cluster.
         token: Option<String>,
         /// Releases up to 0.4.0 send none.
         cluster_id: Option<u64>,
+        /// The ID of the cluster whose members are to stop.
+        replaces: Option<u64>,
+        committed: Index,
     },
 }
 
@@ -126,9 +130,11 @@ async fn greet(dialer: &Shared, host: &str, address: SocketAddr) -> Option<Respo
     };
     match hello {
         Ok(hello) => Some(Response::Hello {
-            disk: hello.sender.disk,
+            sender: hello.sender,
             token: hello.cluster.map(|_| hello.token),
             cluster_id: hello.lineage.map(|it| it.cluster_id),
+            replaces: hello.lineage.and_then(|it| it.replaces),
+            committed: hello.committed,
         }),
         Err(failure) => (failure == Failure::starting()).then_some(Response::Starting),
     }

@@ -255,6 +255,7 @@ impl Shared {
             to: None,
             extension: None,
             lineage: None,
+            committed: Default::default(),
             standing: None,
         }
     }

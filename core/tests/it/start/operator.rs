@@ -1,6 +1,7 @@
 //! Runs seeded sequences of an operator's actions and mistakes on [`Sites`], while a supervisor
 //! restarts members between any two steps.
 
+use quorate_core::Index;
 use quorate_core::rng::Rng;
 use quorate_core::start::{Address, Decision, Facts, Files, PeerState, Permit, Stage};
 
@@ -18,8 +19,9 @@ struct Operator {
 
 impl Operator {
     fn run(seed: u64, hide: fn(&mut Facts)) -> Result<Vec<Decision>, Fault> {
-        let actions: [fn(&mut Self, usize) -> Outcome; 11] = [
+        let actions: [fn(&mut Self, usize) -> Outcome; 12] = [
             |it, host| it.sites.start(host),
+            Self::write,
             Self::lose_site,
             Self::toggle_link,
             Self::force,
@@ -51,6 +53,11 @@ impl Operator {
                 self.sites.start(host)?;
             }
         }
+        Ok(())
+    }
+
+    fn write(&mut self, host: usize) -> Outcome {
+        self.sites.write(host);
         Ok(())
     }
 
@@ -169,7 +176,7 @@ impl Operator {
 fn hide_peers(facts: &mut Facts, state: PeerState) {
     let peers = facts.peers.iter_mut().flatten();
     for peer in peers.filter(|it| it.state == state) {
-        peer.state = PeerState::Absent;
+        (peer.state, peer.sends_notice) = (PeerState::Absent, false);
     }
 }
 
@@ -192,7 +199,9 @@ fn no_sequence_of_operator_actions_breaks_a_promise() {
         Decision::CopiedDirectory,
         Decision::AmbiguousForce,
         Decision::AlreadyForced,
+        Decision::NoticeReceived,
         Decision::MajorityRuns,
+        Decision::PeerIsAhead,
         Decision::NothingToReplace,
         Decision::WrongCluster,
     ] {
@@ -228,7 +237,14 @@ fn the_model_finds_each_fault_once_its_fix_is_removed() {
         hide_peers(it, PeerState::ForcedCluster);
     });
     finds(Fault::ForcedBesideMajority, |it| {
-        hide_peers(it, PeerState::SameCluster);
+        // The peers' positions stay visible, or a lost write might be found first.
+        (it.peers.iter_mut().flatten()).for_each(|peer| peer.is_voter = false);
+    });
+    finds(Fault::LostWrite, |it| {
+        (it.peers.iter_mut().flatten()).for_each(|peer| peer.committed = Index::ZERO);
+    });
+    finds(Fault::ForcedAfterNotice, |it| {
+        (it.peers.iter_mut().flatten()).for_each(|peer| peer.sends_notice = false);
     });
     finds(Fault::RevisionFell, |it| it.directory.replacement = None);
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_core::Index;
 use quorate_core::start::{
     Action, Address, Decision, Facts, Files, Force, Log, OtherData, OtherKind, Peer, PeerState,
     Permit, Replacement, Stage, Standing, decide,
@@ -20,6 +21,8 @@ pub(super) enum Fault {
     UnrequestedRecovery,
     TwoSurvivors,
     ForcedBesideMajority,
+    LostWrite,
+    ForcedAfterNotice,
     RevisionFell,
     NeedlessRefusal,
 }
@@ -36,6 +39,10 @@ pub(super) struct Disk {
     pub(super) cluster: u64,
     pub(super) replaced_by: Option<u64>,
     pub(super) last_flags: RecoveryFlags,
+    /// The writes of its cluster that it has.
+    pub(super) writes: u64,
+    /// Whether a start has seen the survivor that replaced its cluster.
+    pub(super) has_seen_successor: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -132,6 +139,20 @@ impl Sites {
             (Action::Force, _) if flags.replaces.is_none() && self.reaches_majority(index) => {
                 return Err(Fault::ForcedBesideMajority);
             }
+            (Action::Force, _) if flags.replaces.is_none() && self.reaches_newer_log(index) => {
+                return Err(Fault::LostWrite);
+            }
+            (Action::Force, _) if disk.has_seen_successor && disk.replaced_by.is_none() => {
+                return Err(Fault::ForcedAfterNotice);
+            }
+            (_, Decision::NoticeReceived | Decision::AlreadyForced) if !is_unchanged => {
+                let (successor, disk) = (self.notice_for(index), &mut self.hosts[index].disk);
+                disk.has_seen_successor |= successor.is_some();
+                if decision == Decision::NoticeReceived {
+                    disk.replaced_by = successor;
+                }
+                None
+            }
             (Action::Force, _) => {
                 let origin = flags.replaces.unwrap_or(disk.cluster);
                 Some(self.add_cluster(Some(origin), [index]))
@@ -206,18 +227,36 @@ impl Sites {
     /// Stops each member that reaches the survivor which has replaced its cluster.
     pub(super) fn deliver_notices(&mut self) {
         for index in 0..HOSTS {
-            let old = self.hosts[index].disk.cluster;
-            let listed = self
-                .clusters
-                .get(&old)
-                .into_iter()
-                .flat_map(|it| &it.members);
-            let reached = listed.filter(|&&it| self.reaches(index, it));
-            let mut survivors = reached.filter_map(|&it| self.standing(it));
-            if let Some((successor, _)) = survivors.find(|(_, it)| it.replaced.contains(&old)) {
+            if let Some(successor) = self.notice_for(index) {
                 self.replace(index, successor);
             }
         }
+    }
+
+    /// Commits a write through a member, if it reaches a majority.
+    pub(super) fn write(&mut self, index: usize) {
+        let disk = self.hosts[index].disk;
+        let is_reached = |&it: &usize| {
+            self.hosts[it].disk.cluster == disk.cluster && (it == index || self.reaches(index, it))
+        };
+        let reached = Vec::from_iter((0..HOSTS).filter(is_reached));
+        if self.hosts[index].is_running
+            && 2 * reached.len() > self.clusters[&disk.cluster].members.len()
+        {
+            let writes = reached.iter().map(|&it| self.hosts[it].disk.writes).max();
+            for it in reached {
+                self.hosts[it].disk.writes = writes.unwrap_or(0) + 1;
+            }
+        }
+    }
+
+    /// The cluster of a survivor that this host lists and reaches, and that has replaced its own.
+    fn notice_for(&self, index: usize) -> Option<u64> {
+        let old = self.hosts[index].disk.cluster;
+        let reached =
+            (self.clusters.get(&old)?.members.iter()).filter(|&&it| self.reaches(index, it));
+        let mut survivors = reached.filter_map(|&it| self.standing(it));
+        Some(survivors.find(|(_, it)| it.replaced.contains(&old))?.0)
     }
 
     /// Lets every two survivors of one cluster query each other, at the same moment.
@@ -264,6 +303,8 @@ impl Sites {
             cluster,
             replaced_by: None,
             last_flags: host.flags,
+            writes: host.disk.writes * u64::from(cluster == host.disk.cluster),
+            has_seen_successor: false,
         };
     }
 
@@ -290,6 +331,12 @@ impl Sites {
         let own = self.hosts[index].disk.cluster;
         let peers = self.reachable_peers(index);
         2 * peers.iter().filter(|it| it.cluster == own).count() > self.clusters[&own].members.len()
+    }
+
+    fn reaches_newer_log(&self, index: usize) -> bool {
+        let own = self.hosts[index].disk;
+        let peers = self.reachable_peers(index);
+        (peers.iter()).any(|it| it.cluster == own.cluster && it.writes > own.writes)
     }
 
     /// The cluster that a running host was forced into, and its standing.
@@ -343,13 +390,14 @@ impl Sites {
 
         let log = facts.log.insert(Log::default());
         log.is_only_member = cluster.is_some_and(|it| it.members.len() == 1);
-        log.is_voter = true;
+        (log.is_voter, log.last) = (true, Index(disk.writes));
         facts.address = Some(Address::Own);
         let mut voter = Peer::default();
         voter.is_voter = true;
         let peers = self.reachable_peers(index).into_iter().map(|other| {
             let mut peer = voter.clone();
-            peer.cluster_id = Some(other.cluster);
+            (peer.cluster_id, peer.committed) = (Some(other.cluster), Index(other.writes));
+            peer.sends_notice = self.notice_for(index) == Some(other.cluster);
             peer.state = match self.clusters[&other.cluster].origin {
                 _ if other.cluster == disk.cluster => PeerState::SameCluster,
                 Some(_) => PeerState::ForcedCluster,

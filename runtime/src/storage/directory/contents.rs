@@ -69,6 +69,8 @@ impl Contents {
                 log.is_only_member = membership.members().keys().eq([&enrollment.node]);
                 log.is_empty = store.applied() == LogId::ZERO && tail.entries.is_empty();
                 log.is_corrupt = tail.held.is_some();
+                let last = tail.entries.last().map(|it| it.id.index);
+                log.last = last.unwrap_or_default().max(store.applied().index);
                 membership
             }
             Err(error) => {

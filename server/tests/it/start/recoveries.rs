@@ -124,11 +124,25 @@ fn of_survivors_that_are_forced_together_or_in_turn_only_one_serves() {
             .contains("already serves a forced cluster")
     );
     folders.expect_data(&"ab".replace(refused, ""));
-    folders.refuses(
-        'c',
-        "--force-new-cluster",
-        "already serves a forced cluster",
-    );
+    folders.start("c", "--force-new-cluster");
+    folders.wait_for_failure("c");
+    assert!(folders.log('c').contains("already serves a forced cluster"));
+
+    // Their supervisors keep trying, also while the survivor restarts.
+    folders.kill(&"ab".replace(refused, ""));
+    folders.refuses(refused, &flags, "has replaced");
+    folders.refuses('c', "--force-new-cluster", "has replaced");
+}
+
+#[test]
+fn a_refused_member_is_not_forced_when_one_of_the_majority_restarts() {
+    let mut folders = Folders::with_data("abc");
+    folders.kill("a");
+    folders.wait_for_output("bc", "put /late yes", "OK");
+    folders.wait_for_output("c", "get /late", "yes");
+    folders.refuses('a', "--force-new-cluster", "a majority of cluster");
+    folders.kill("b");
+    folders.refuses('a', "--force-new-cluster", "writes that this one lacks");
 }
 
 #[test]
