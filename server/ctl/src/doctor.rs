@@ -25,7 +25,8 @@ use crate::{survey, timelines};
 
 const STARTING_FIX: &str = "start every member of --initial-cluster, and after a restore, restore \
     the same file on each. If all are running, allow UDP as well as TCP on the peer ports (default \
-    2380); the member's log names the missing peers and the cause";
+    2380); the member's log names the missing peers and the cause. If every log says that its \
+    member waits to join, all have lost their data: check the mounts, or else restore the backup";
 
 #[derive(Args)]
 pub(crate) struct Doctor {
@@ -235,7 +236,7 @@ async fn examine_endpoints(client: &Client, closed: &[String], list_error: &Erro
         let finding = match response {
             Ok(response) if is_starting(&response) => Finding::failure(
                 "peers",
-                format!("{url} is still loading its data or cannot reach its peers"),
+                format!("{url} is still loading its data, has none, or cannot reach its peers"),
                 Advice::StartInitialMembers.with(STARTING_FIX),
             ),
             Ok(_) if closed.contains(url) => Finding::failure(

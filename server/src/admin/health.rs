@@ -133,10 +133,12 @@ async fn is_stuck(node: &Node) -> bool {
 
 /// `GET /readyz`: whether this member can serve clients, and if not, why.
 pub(crate) async fn serve_readyz(member: &Member, head: &Parts, which: &[u8]) -> Reply {
-    check_ready(&member.node, head, which, false).await
+    let withheld = member.auth_requirement.refusal(&member.node);
+    check_ready(&member.node, head, which, withheld).await
 }
 
-async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool) -> Reply {
+/// `withheld` is the reason why clients cannot read, although the member itself may.
+async fn check_ready(node: &Node, head: &Parts, which: &[u8], withheld: Option<String>) -> Reply {
     let Ok(Ok(view)) = tokio::time::timeout(CHECK_TIMEOUT, node.view()).await else {
         return not_ready(head, which, "shutting down or not responding");
     };
@@ -153,8 +155,8 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], is_starting: bool)
     // the default timeout of a Kubernetes probe.
     let unreadable = if !is_selected("read", which) || is_excluded("read", head) {
         None
-    } else if is_starting {
-        Some(STARTING.to_owned())
+    } else if withheld.is_some() {
+        withheld
     } else {
         read(node).await.err()
     };
@@ -246,7 +248,7 @@ fn not_ready(head: &Parts, which: &[u8], reason: &str) -> Reply {
 pub(crate) async fn while_starting(node: Option<&Node>, head: &Parts) -> Option<Reply> {
     match (node, head.uri.path().strip_prefix("/readyz")) {
         (Some(node), Some(which)) if which.is_empty() || which.starts_with('/') => {
-            Some(check_ready(node, head, which.as_bytes(), true).await)
+            Some(check_ready(node, head, which.as_bytes(), Some(STARTING.to_owned())).await)
         }
         _ => early(head),
     }

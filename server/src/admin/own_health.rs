@@ -48,7 +48,8 @@ impl OwnSurvey {
         };
         let node = &member.node;
         // Read first, so that the status names the leader that served the read.
-        let read_failure = read.failure(node).await;
+        let read_failure =
+            (read.failure(node).await).or_else(|| member.auth_requirement.refusal(node));
         let (view, diagnostics) = (node.view().await?, node.diagnostics().await?);
         let mut status = status::describe(member, &view, &diagnostics, serves_v2).await;
         status.load = Some(top::for_doctor(member, is_root));

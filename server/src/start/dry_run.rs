@@ -33,6 +33,11 @@ pub fn dry_run(options: &Options) -> DryRun {
         decision: None,
         warnings: options.warnings.clone(),
     };
+    result.warnings.extend(
+        settings
+            .root_password_variable
+            .map(|name| format!("{name} is set, so no key is served unless authentication is on")),
+    );
     result.refusals.extend(resources::problems(&settings, None));
     if !refused.hides_decision
         && let Err(refusal) = result.decide(&settings)

@@ -278,7 +278,7 @@ async fn invoke(mut reporter: Reporter, mut body: Incoming) -> Reply {
                 api.metrics.on_received(index, request.len());
                 // Authentication may have been turned off since the stream was opened.
                 let refusal = api.member.auth_requirement.refusal(&api.member.node);
-                refusal.map_or(Ok(request), |it| Err(Status::permission_denied(it)))
+                refusal.map_or(Ok(request), |it| Err(Status::failed_precondition(it)))
             };
             let requests = requests::stream(Arc::clone(&call), body).map(admit);
             Ok(handler(call, requests.boxed()))
@@ -323,7 +323,7 @@ async fn check_available(call: &Call, method: &Method) -> Result<()> {
         return Err(error::no_leader());
     }
     let requirement = api.member.auth_requirement.for_call(method.path);
-    (requirement.check(&call.node).await).map_err(Status::permission_denied)?;
+    (requirement.check(&call.node).await).map_err(Status::failed_precondition)?;
     if method.has(KV) && call.node.impairment() == Some(Impairment::Corrupt) {
         // Core would still serve a serializable read from the corrupt data.
         return Err(error::from_request(RequestError::Busy));

@@ -91,7 +91,13 @@ async fn bitnamis_root_password_withholds_keys_until_authentication_is_on() {
             assert_contains(&body.to_string(), variable);
         }
         let refused = connect(address).put(put_request("a", "1")).await;
-        assert_code(refused, Code::PermissionDenied);
+        assert_code(refused, Code::FailedPrecondition);
+        // An upgrade must stop at the first member that serves no key.
+        assert_contains(&cluster.get(0, "/readyz").await.body, variable);
+        let ctl = crate::support::ctl::Ctl::new(&[address]);
+        for (line, code) in [("status", 5), ("doctor", 5), ("endpoint health", 1)] {
+            ctl.exits(line, code).await;
+        }
         enable_auth(address, "app", ["READWRITE", "a", "b"]).await;
         put(&connect_as_user(address, "app").await, "a", "1").await;
     }
