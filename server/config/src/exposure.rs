@@ -74,6 +74,9 @@ pub(super) fn check(flags: &Flags, warnings: &mut Warnings) {
                 in_file.origin,
                 in_file.masked_value()
             ),
+            None if name == "force-new-cluster-on" && file.is_given("force-new-cluster") => {
+                "overrides force-new-cluster in the configuration file".to_owned()
+            }
             None if exposes_more(name, &file, flags) => {
                 "would expose more than the configuration file does".to_owned()
             }

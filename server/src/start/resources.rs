@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 
 use quorate_runtime::PeerTls;
 use quorate_runtime::tls::{PemFile, Verifier};
@@ -29,6 +29,12 @@ pub(crate) fn problems(next: &Settings, running: Option<&Settings>) -> Vec<Strin
     let of_clients = next.client_tls.iter().flat_map(|it| &it.revoked);
     results.extend(of_clients.chain(&next.peer_tls.crl).map(|it| check_crl(it)));
     results.extend(next.audit_log_file.as_deref().map(check_writable));
+    let sockets = (next.listen.iter().chain(&next.listen_metrics)).filter_map(Listen::socket_path);
+    results.extend(sockets.map(|it| check_directory(&it.with_file_name("."), it)));
+    // A running member has a finding of its own for its directory.
+    if running.is_none() && !next.proxy.is_wanted {
+        results.push(check_data_dir(&next.data_dir));
+    }
     let mut problems = Vec::from_iter(results.into_iter().filter_map(Result::err));
     problems.dedup();
     problems
@@ -38,6 +44,18 @@ pub(crate) fn check_writable(file: &Path) -> Result<(), String> {
     let directory = file.with_file_name(".");
     let target = if file.exists() { file } else { &directory };
     access(target, Access::WRITE_OK).map_err(|error| format!("{}: {error}", file.display()))
+}
+
+/// A missing data directory is created, with its parents.
+fn check_data_dir(path: &Path) -> Result<(), String> {
+    let absolute = absolute(path).unwrap_or_default();
+    let existing = absolute.ancestors().find(|it| it.exists());
+    check_directory(existing.unwrap_or(path), path)
+}
+
+fn check_directory(directory: &Path, wanted: &Path) -> Result<(), String> {
+    access(directory, Access::WRITE_OK)
+        .map_err(|error| format!("cannot write to {}: {error}", wanted.display()))
 }
 
 fn check_address(listen: &Listen) -> Result<(), String> {

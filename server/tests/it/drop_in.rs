@@ -225,6 +225,17 @@ fn a_member_does_not_resume_without_the_listen_urls_of_an_ignored_variable() {
 }
 
 #[test]
+fn a_dry_run_refuses_a_socket_in_a_missing_directory() {
+    let scratch = Scratch::new();
+    let url = format!("unix://{}", scratch.join("missing/socket").display());
+    let mut command = Command::new(server_program());
+    command.env_clear().current_dir(scratch.join("."));
+    let output = command.args(["--dry-run", "--listen-client-urls", &url]);
+    let output = String::from_utf8(output.output().expect("quorate runs").stdout).expect("text");
+    assert_contains(&output, "reason: cannot write to");
+}
+
+#[test]
 fn quorates_data_in_etcds_default_directory_is_found() {
     let scratch = Scratch::new();
     for flag in ["--data-dir=default.etcd", ""] {

@@ -109,6 +109,8 @@ fn flags_may_add_to_a_file_but_not_contradict_it() {
     for line in ["--force-new-cluster", "QUORATE_FORCE_NEW_CLUSTER=true"] {
         assert!(parse(line).expect_err(line).contains("contradicts"));
     }
+    let named = parse("--force-new-cluster-on=default").expect_err("the file says false");
+    assert!(named.contains("overrides force-new-cluster"), "{named}");
     assert!(
         !parse("ETCD_FORCE_NEW_CLUSTER=true")
             .unwrap()
