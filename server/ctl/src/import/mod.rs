@@ -174,8 +174,13 @@ impl Import {
             return Ok(());
         }
         if let Some(target) = target {
+            let has_deletes = !plan.deletes.is_empty();
             apply(target, plan, raise).await?;
             target.verify(nodes).await?;
+            // To create the directory `/a`, v2 deletes the key `/a`, which the file may have too.
+            if has_deletes && key_plan.is_some() {
+                key_plan = Some(KeyPlan::new(options.v3_client().await?, keys, pruned).await?);
+            }
         }
         if let Some(key_plan) = key_plan {
             key_plan.apply().await?;

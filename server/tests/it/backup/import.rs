@@ -299,3 +299,20 @@ fn the_index_only_rises_and_only_in_cluster_format_2() {
     assert_eq!(watch(500).document()["errorCode"], 401);
     assert_eq!(watch(501).number("modifiedIndex"), 501);
 }
+
+#[test]
+fn an_import_keeps_a_key_that_its_directory_hides() {
+    let ctl = Ctl::new();
+    let server = ctl.serve("data");
+    for line in [
+        "put /app/x 1",
+        "put /app top",
+        "export /app --to-file app.json",
+        "del --prefix /app/",
+        "import app.json --overwrite",
+    ] {
+        ctl.run(&on(&server, line));
+    }
+    let (found, _) = ctl.run(&on(&server, "get --prefix /app"));
+    assert_eq!(found, "/app\ntop\n/app/x\n1\n");
+}
