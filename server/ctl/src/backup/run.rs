@@ -182,6 +182,11 @@ impl Destination {
                 "--to {to:?} is a local directory, although S3 flags are given; write \
                  s3://BUCKET/PREFIX for a bucket, or remove --s3-endpoint and --s3-ca-file"
             ))
+        } else if to.starts_with("s3//") || may_be_bucket && to.contains(".amazonaws.com") {
+            Some(format!(
+                "--to {to:?} is a local directory; write s3://BUCKET/PREFIX for a bucket, or \
+                 ./{to} for the directory"
+            ))
         } else if has_aws && may_be_bucket {
             Some(format!(
                 "--to {to:?} is a local directory, although AWS_* variables are set; write \

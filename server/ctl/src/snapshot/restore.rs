@@ -299,8 +299,8 @@ fn etcd_state(snapshot: SnapshotFile) -> (Contents, String) {
 fn check_unused(data_dir: &Path) -> Result<()> {
     if quorate_runtime::is_formatted(data_dir) {
         return Err(in_file(data_dir)(
-            "it holds a member's data, which a restore never overwrites; stop the member and its \
-             service, and move the files in this directory away",
+            "it holds a member's data or identity, which a restore never overwrites; stop the \
+             member and its service, and move the files in this directory away",
         ));
     }
     Ok(())

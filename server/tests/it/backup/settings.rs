@@ -43,6 +43,7 @@ fn a_backup_refuses_what_would_leave_it_local_unencrypted_or_short() {
             "ETCDCTL_BACKUP_RETENTION=9d backup run --to b",
             "_RETENTION?",
         ),
+        ("backup run --to b.s3.amazonaws.com/x", "s3://BUCKET"),
         ("QUORATECTL_ENDPONTS=a snapshot save b", "_ENDPOINTS?"),
         (
             "ETCDCTL_INSECURE_DISCOVERY=no backup list --from b",
