@@ -210,8 +210,8 @@ def generate_move(program: str, archive: Path) -> None:
 
 
 def main() -> None:
-    modes = ([], ["--purge"], ["--lost-slice"], ["--emergency"], ["--move"])
-    if len(sys.argv) < 3 or sys.argv[3:] not in modes:
+    modes = {"--purge", "--lost-slice", "--emergency", "--move"}
+    if len(sys.argv) not in (3, 4) or not modes.issuperset(sys.argv[3:]):
         sys.exit(__doc__)
     program, release, *flags = sys.argv[1:]
     if "--emergency" in flags:

@@ -121,7 +121,7 @@ def tarball_needs_only_glibc(artifacts):
         client = ["quoratectl", "--no-sync", "--total-timeout=60s", "--endpoints"]
         run(*containers[0].command(*client, "http://b.test:2379", "set", "/key", "value"))
         read = run(*containers[0].command(*client, "http://c.test:2379", "get", "/key"))
-        equal(read.stdout, "value\n")
+        equal(read.stdout, "/key\nvalue\n")
 
     manuals = prefix / "share/man/man1"
     for page, text in {"quorate": "--data-dir DIR", "quoratectl": "snapshot restore"}.items():

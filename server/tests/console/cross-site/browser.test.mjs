@@ -172,7 +172,7 @@ for (const [protocol, flags] of [['h2', []], ['http/1.1', ['--disable-http2']]])
 
 test('other sites cannot use a cached password or a cookie, but can send their own', async t => {
   const [page, port] = await Promise.all([openBrowser(t), servePages(t)]);
-  const db = await start(t, ['--cors=*']);
+  const db = await start(t, ['--cors=*', '--host-whitelist=*']);
   await enableAuth(db);
   // quorate never asks for a password, so it takes a reverse proxy to make a browser cache one.
   const front = await listen(t, (incoming, response) => {
