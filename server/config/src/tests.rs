@@ -54,7 +54,7 @@ fn parse_line(line: &str) -> Result<Settings, String> {
     let variables = Vec::from_iter(variables.iter().filter_map(|it| it.split_once('=')));
     match parse_args(&args, &variables).map_err(|error| error.to_string())? {
         Invocation::Serve(options) => Ok(Settings::from(&*options)),
-        other => panic!("{line}: {other:?}"),
+        other @ (Invocation::Gateway(_) | Invocation::Print(_)) => panic!("{line}: {other:?}"),
     }
 }
 
