@@ -42,6 +42,7 @@ pub use name::{Object, Timeline};
 pub use neighbor::Neighbor;
 pub use point::Point;
 pub use replay::Restored;
+pub use s3::is_s3_configured;
 
 /// Where an archive is, and the keys for it.
 #[derive(Clone, Debug, Default)]

@@ -85,6 +85,22 @@ fn endpoint(builder: &AmazonS3Builder) -> Option<String> {
     specific.or_else(|| builder.get_config_value(&Key::Endpoint))
 }
 
+fn has_credentials(builder: &AmazonS3Builder) -> bool {
+    let has = |key| builder.get_config_value(&key).is_some();
+    has(Key::AccessKeyId)
+        || has(Key::WebIdentityTokenFile) && has(Key::RoleArn)
+        || has(Key::ContainerCredentialsRelativeUri)
+        || has(Key::ContainerCredentialsFullUri) && has(Key::ContainerAuthorizationTokenFile)
+        || has(Key::MetadataEndpoint)
+}
+
+/// Whether the environment has S3 credentials or an S3 endpoint. Other `AWS_*` variables, such as
+/// a CA bundle, are often set for a whole host.
+pub fn is_s3_configured() -> bool {
+    let builder = AmazonS3Builder::from_env();
+    has_credentials(&builder) || endpoint(&builder).is_some()
+}
+
 fn is_http(endpoint: String) -> bool {
     endpoint.starts_with("http://")
 }
@@ -115,13 +131,7 @@ fn check(builder: &AmazonS3Builder) -> Result<(), Error> {
             "invalid S3 endpoint {endpoint:?}; expected a URL such as https://s3.example.com"
         )));
     }
-    let has = |key| get(key).is_some();
-    let has_credentials = has(Key::AccessKeyId)
-        || has(Key::WebIdentityTokenFile) && has(Key::RoleArn)
-        || has(Key::ContainerCredentialsRelativeUri)
-        || has(Key::ContainerCredentialsFullUri) && has(Key::ContainerAuthorizationTokenFile)
-        || has(Key::MetadataEndpoint);
-    if !has_credentials {
+    if !has_credentials(builder) {
         return Err(other(
             "no S3 credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
              AWS_METADATA_ENDPOINT to use an instance's role",

@@ -1,7 +1,5 @@
 //! `backup run` and `backup full`: their flags, signals and output. [`writer`] does the work.
 
-use std::env;
-use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Component, Path};
 use std::sync::Arc;
@@ -9,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_backup::archive::writer::{self, Clock, Settings, Status};
-use quorate_backup::archive::{Archive, Location, time_text};
+use quorate_backup::archive::{Archive, Location, is_s3_configured, time_text};
 use quorate_client::parse_duration;
 use quorate_config::logging;
 use quorate_config::{LogFormat, ambiguous};
@@ -171,8 +169,6 @@ impl Destination {
     }
 
     fn directory_problem(&self, directory: &Path) -> Option<String> {
-        let is_aws = |name: OsString| name.as_encoded_bytes().starts_with(b"AWS_");
-        let has_aws = env::vars_os().any(|(name, value)| !value.is_empty() && is_aws(name));
         let may_be_bucket = matches!(directory.components().next(), Some(Component::Normal(_)));
         let to = &self.to;
         if let Some(problem) = ambiguous::path("--to", directory) {
@@ -187,9 +183,9 @@ impl Destination {
                 "--to {to:?} is a local directory; write s3://BUCKET/PREFIX for a bucket, or \
                  ./{to} for the directory"
             ))
-        } else if has_aws && may_be_bucket {
+        } else if may_be_bucket && is_s3_configured() {
             Some(format!(
-                "--to {to:?} is a local directory, although AWS_* variables are set; write \
+                "--to {to:?} is a local directory, although AWS_* variables configure S3; write \
                  s3://{to} for a bucket, or ./{to} for the directory"
             ))
         } else {

@@ -86,6 +86,7 @@ fn a_dry_run_names_every_refusal_and_writes_nothing() {
         "QUORATECTL_STRICT_OUTPUT=true QUORATECTL_BIN=a ETCDCTL_BIN=a backup run --to b",
         "QUORATE_BACKUP_PORT=a QUORATECTL_BACKUP_SERVICE_HOST=a backup run --to b",
         "AWS_ACCESS_KEY_ID=a backup run --to ./b --retention 0",
+        "AWS_CA_BUNDLE=a AWS_REGION=a backup run --to b",
         "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=a backup run --to s3://b/c --s3-endpoint \
          http://127.0.0.1:1",
     ] {
