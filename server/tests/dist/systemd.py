@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from sandbox import artifact, ip  # isort: skip
 
-from guest import TIMEOUT, URL, Guest, keys, manual, parse_arguments, put, select
+from guest import TIMEOUT, Guest, keys, manual, parse_arguments, put, select
 from launcher import Process, equal, eventually, new_directory, run, run_cases
 
 # apt's questions are answered with yes, and the editor changes nothing.
