@@ -132,7 +132,9 @@ pub(super) const STATES: &[State] = &[
         .seen(&["leader", "peers"]),
     state("the old majority is back", Service::Split, &[("cluster", Failure, StopOneCluster)])
         .seen(&["peers"]),
-    state("a member has diverged", Service::Split, &[("state", Failure, ReplaceDiverged)]),
+    state("a member has diverged", Service::Partial,
+        &[("member", Failure, Wait), ("state", Failure, ReplaceDiverged)])
+        .seen(&["leader", "state"]),
 
     state("an initial member is missing", Service::None,
         &[("peers", Failure, StartInitialMembers), NO_ENDPOINT]).not_serving(),
