@@ -10,10 +10,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, io};
 
-use quorate::load::Api;
 use quorate_benches::arguments::{is_bench, number, text};
 use quorate_benches::cluster::Cluster;
 use quorate_benches::load::{self, Load};
+use quorate_load::Api;
 use tempfile::TempDir;
 
 const VALUE_BYTES: usize = 100;

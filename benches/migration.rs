@@ -16,13 +16,13 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate::client::GrpcClient;
-use quorate::config::Trust;
-use quorate::proto as pb;
 use quorate_benches::arguments::{is_bench, number};
 use quorate_benches::cluster::Cluster;
 use quorate_benches::server::quorate_binary;
+use quorate_client::GrpcClient;
+use quorate_client::Trust;
 use quorate_harness::{Process, Signal};
+use quorate_proto as pb;
 use tempfile::TempDir;
 
 const FILE_TIME_MAX: Duration = Duration::from_secs(30);

@@ -7,11 +7,11 @@
 use std::cell::LazyCell;
 
 use criterion::{Criterion, SamplingMode, Throughput};
-use quorate::load::{Api, Generator, Report};
 use quorate_benches::arguments::is_bench;
 use quorate_benches::cluster::Cluster;
 use quorate_benches::load;
 use quorate_benches::server::quorate_binary;
+use quorate_load::{Api, Generator, Report};
 
 fn main() {
     // `cargo test --benches` must not start a release build of the server.

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
-use quorate::client::GrpcClient;
-use quorate::proto as pb;
-use quorate::proto::compare::CompareResult;
-use quorate::proto::request_op::Request;
+use quorate_client::GrpcClient;
+use quorate_proto as pb;
+use quorate_proto::compare::CompareResult;
+use quorate_proto::request_op::Request;
 use tokio::time::timeout;
 
 use super::Result;

@@ -8,10 +8,10 @@ use std::io::{BufReader, Read as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate::load::{Api, Plan};
 use quorate_benches::load;
 use quorate_benches::server::{Server, io_counter};
 use quorate_harness::{Wait, blocking, memory};
+use quorate_load::{Api, Plan};
 use tokio::time::sleep;
 
 use super::Result;

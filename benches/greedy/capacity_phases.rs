@@ -5,11 +5,11 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate::client::GrpcClient;
-use quorate::proto as pb;
-use quorate::proto::request_op::Request;
 use quorate_benches::server::Server;
+use quorate_client::GrpcClient;
 use quorate_harness::{Wait, blocking};
+use quorate_proto as pb;
+use quorate_proto::request_op::Request;
 use tokio::time::sleep;
 use tonic::Streaming;
 

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use quorate::load::Api;
 use quorate_benches::load::{self, summary};
+use quorate_load::Api;
 use tokio::time::sleep;
 
 use super::Result;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate::config::Trust;
+use quorate_client::Trust;
 
 use super::Result;
 

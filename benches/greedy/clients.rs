@@ -5,10 +5,10 @@ use std::iter::repeat_n;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate::client::GrpcClient;
-use quorate::proto as pb;
-use quorate::proto::request_op::Request;
-use quorate::proto::watch_request::RequestUnion;
+use quorate_client::GrpcClient;
+use quorate_proto as pb;
+use quorate_proto::request_op::Request;
+use quorate_proto::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use quorate::load::Api;
 use quorate_benches::load::fill;
 use quorate_harness::http::Response;
 use quorate_harness::{Wait, blocking};
+use quorate_load::Api;
 use tokio::time::sleep;
 
 use super::Result;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{TryStreamExt as _, stream};
-use quorate::proto as pb;
+use quorate_proto as pb;
 use tokio::time::sleep;
 
 use super::Result;

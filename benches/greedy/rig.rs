@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use quorate::client::GrpcClient;
-use quorate::load::{Api, Plan, Report, Target};
-use quorate::proto as pb;
 use quorate_benches::cluster::{Cluster, Site};
 use quorate_benches::load::{self, Load};
 use quorate_benches::server::Server;
+use quorate_client::GrpcClient;
 use quorate_harness::{Wait, free_address, memory};
+use quorate_load::{Api, Plan, Report, Target};
+use quorate_proto as pb;
 use tempfile::TempDir;
 use tokio::time::sleep;
 

@@ -5,7 +5,7 @@ use std::iter::repeat_n;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use quorate::proto as pb;
+use quorate_proto as pb;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream;
-use quorate::proto as pb;
-use quorate::proto::request_op::Request;
+use quorate_proto as pb;
+use quorate_proto::request_op::Request;
 use tokio::time::{sleep, timeout};
 
 use super::Result;

@@ -8,9 +8,9 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate::load::{Api, Workload};
 use quorate_benches::server::metric;
 use quorate_harness::{Process, Wait, free_address};
+use quorate_load::{Api, Workload};
 use tempfile::TempDir;
 
 use crate::contender::Contender;

@@ -5,10 +5,10 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use quorate::load::{Api, Generator, Plan, Target};
 use quorate_benches::cluster::{Cluster, Site};
 use quorate_benches::load::target;
 use quorate_benches::server::Server;
+use quorate_load::{Api, Generator, Plan, Target};
 
 use crate::no_op;
 use crate::sample::{Metric, Sample};

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use quorate::load::Api;
 use quorate_benches::cluster::Site;
+use quorate_load::Api;
 
 use crate::contender::Contender;
 use crate::page::table;

@@ -3,8 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use quorate::load::{Api, Plan, Workload};
 use quorate_benches::cluster::Site;
+use quorate_load::{Api, Plan, Workload};
 
 use crate::contender::{Contender, etcd_name};
 use crate::keepalives;

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate::client::GrpcClient;
-use quorate::config::Trust;
-use quorate::proto as pb;
+use quorate_client::GrpcClient;
+use quorate_client::Trust;
+use quorate_proto as pb;
 
 use crate::contender::Contender;
 use crate::sample::Sample;

@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use quorate::load::{Api, Generator, RateSearch, Workload};
 use quorate_benches::cluster::Site;
 use quorate_benches::load::target;
+use quorate_load::{Api, Generator, RateSearch, Workload};
 
 use crate::contender::{Contender, about, etcd_name};
 use crate::page::{comparison, count, table};

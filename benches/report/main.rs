@@ -42,7 +42,7 @@ use settings::{Section, Settings};
 
 fn main() -> io::Result<ExitCode> {
     // Raises the limit on open files, since some sections have thousands of connections.
-    let _limit = quorate::server::raise_files();
+    let _limit = quorate_util::files::raise_limit();
     if std::env::args().any(|argument| argument == no_op::FLAG) {
         return no_op::serve().map(|()| ExitCode::SUCCESS);
     }

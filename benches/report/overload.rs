@@ -3,8 +3,8 @@
 use std::io;
 
 use hdrhistogram::Histogram;
-use quorate::load::{Api, Plan, Workload};
 use quorate_benches::server::Server;
+use quorate_load::{Api, Plan, Workload};
 
 use crate::contender::Contender;
 use crate::page::{count, number, table};

@@ -6,9 +6,9 @@ use std::io;
 use std::time::Duration;
 
 use hyper::HeaderMap;
-use quorate::client::{GrpcClient, GrpcSettings};
-use quorate::proto as pb;
 use quorate_benches::server::processor_time;
+use quorate_client::{GrpcClient, GrpcSettings};
+use quorate_proto as pb;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

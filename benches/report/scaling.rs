@@ -2,8 +2,8 @@
 
 use std::io;
 
-use quorate::load::{Api, Workload};
 use quorate_benches::server::Server;
+use quorate_load::{Api, Workload};
 
 use crate::chart::Chart;
 use crate::contender::Contender;

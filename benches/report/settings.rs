@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum, value_parser};
-use quorate::client::parse_duration;
-use quorate::load::{Plan, Workload};
 use quorate_benches::server::quorate_binary;
+use quorate_client::parse_duration;
+use quorate_load::{Plan, Workload};
 
 use crate::sample::{Metric, Sample};
 

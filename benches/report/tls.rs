@@ -4,9 +4,9 @@ use std::io;
 use std::path::PathBuf;
 use std::process::Command;
 
-use quorate::config::Trust;
-use quorate::load::{Api, Generator, Target, Workload};
+use quorate_client::Trust;
 use quorate_harness::free_address;
+use quorate_load::{Api, Generator, Target, Workload};
 use tempfile::TempDir;
 
 use crate::contender::{Contender, about, etcd_name};

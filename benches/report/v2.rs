@@ -2,9 +2,9 @@
 
 use std::io;
 
-use quorate::load::{Api, Plan, Workload};
 use quorate_benches::cluster::Site;
 use quorate_benches::server::Server;
+use quorate_load::{Api, Plan, Workload};
 
 use crate::chart::Chart;
 use crate::contender::{Contender, etcd_name};

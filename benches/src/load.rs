@@ -1,4 +1,4 @@
-//! Loads on keys below `/bench`, sent by `quorate::load`.
+//! Loads on keys below `/bench`, sent by `quorate_load`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
-use quorate::load::{Api, Generator, Plan, Report, Target, Workload};
+use quorate_load::{Api, Generator, Plan, Report, Target, Workload};
 
 /// The keys below `/bench`. Connections are spread evenly over `addresses`.
 #[must_use]

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::time::Duration;
 
-use quorate::backup::etcd::{self, Log, Snapshot, SnapshotFile};
-use quorate::backup::format::{self, Contents, Header, Reader};
-use quorate::backup::tree;
+use quorate_backup::etcd::{self, Log, Snapshot, SnapshotFile};
+use quorate_backup::format::{self, Contents, Header, Reader};
+use quorate_backup::tree;
 use quorate_core::store::backup::{Record, load};
 
 /// Parses `data` as a backup file, and checks that its records round-trip. Errors are skipped,

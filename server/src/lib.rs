@@ -72,7 +72,6 @@ pub mod auth;
 mod backup_stream;
 pub mod bootstrap;
 pub mod calendar;
-mod compat;
 pub mod config;
 mod console;
 mod default_quota;
@@ -100,13 +99,6 @@ pub mod v2;
 pub mod v3;
 pub mod version;
 
-/// State shared by all request handlers of a member.
-pub mod state {
-    pub use crate::compat::app_state::App;
-}
-
-#[doc(hidden)]
-pub use compat::*;
 #[cfg(runbooks_in_main)]
 #[doc(hidden)]
 pub use console::set_runbooks;

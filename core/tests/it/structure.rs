@@ -58,8 +58,6 @@ fn imports(package: &str) -> Imports {
             .take_while(|line| !line.ends_with("mod tests {"));
         let code: String = lines
             .filter(|line| !line.trim_start().starts_with("//"))
-            // Such a re-export only keeps an old public path working, and is no real dependency.
-            .filter(|line| !line.starts_with("pub use crate::compat::"))
             .collect();
         let mut names = segments_after(&code, "crate::");
         names.extend(segments_after(&code, &"super::".repeat(parts.len())));

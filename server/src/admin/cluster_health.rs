@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::collect::{self, Collected, Query, Reader};
-use super::findings::{Advice, Finding, Report, Severity, State, Survey};
 use super::health::ReadCheck;
 use super::history::uncached;
 use super::metrics::scrape;
@@ -19,6 +18,7 @@ use super::own_health::{self, Audience, OwnSurvey};
 use super::status::{self, MemberStatus};
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
+use quorate_health::findings::{Advice, Finding, Report, Severity, State, Survey};
 
 /// A scrape waits for the file system. If that hangs, the status must still arrive in time.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);

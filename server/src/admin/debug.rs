@@ -9,7 +9,6 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
-pub use crate::compat::app_handlers::{debug_log_level as log_level, debug_variables as variables};
 use crate::config::mask_secrets;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;

@@ -18,9 +18,6 @@ use quorate_runtime::{Diagnostics, Node, View};
 
 pub use quorate_client::is_probe;
 
-pub use crate::compat::app_handlers::{
-    health_live as live, health_ready as ready, serve_health as health,
-};
 use crate::http::reply::{self, Reply};
 use crate::member::{Member, is_out_of_space};
 

@@ -13,34 +13,27 @@ use tokio::time::timeout;
 
 use super::collect::{self, Reader};
 use super::events::FindingRecorder;
-use super::findings::{Finding, counters};
 use super::health::ReadCheck;
 use super::own_health::{Audience, OwnSurvey};
 use super::{cluster_health, reserve};
-pub use crate::compat::app_handlers::serve_metrics as serve;
 use crate::http::body::Body;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 use crate::sync::stopping;
 use crate::telemetry::scrape::Scraper;
+use quorate_health::findings::{Finding, counters};
 
 const RESPONSE_BYTES: usize = 128 << 10;
 
 /// A finding about a counter outlasts its ten minutes by up to this long.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
 
+/// Responds to any method with the metrics in Prometheus text format 0.0.4.
 pub(crate) async fn serve_charged(member: &Member, head: &Parts, scraper: &Scraper) -> Reply {
     match scrape_charged(member, head, scraper).await {
         Ok(response) => response.map(Body::Full),
         Err(failure) => failure.reply(),
     }
-}
-
-/// Responds to any method with the metrics in Prometheus text format 0.0.4.
-pub(crate) async fn serve_uncharged(member: &Member) -> Reply {
-    scrape(member, &member.process.scraper)
-        .await
-        .map(Body::Full)
 }
 
 /// `GET /admin/health`. With `details=true`, it needs the root role and reveals more.

@@ -21,8 +21,6 @@ pub(crate) mod traffic;
 
 use http::request::Parts;
 use quorate_core::RequestError;
-#[doc(hidden)]
-pub use quorate_health::findings;
 
 use crate::admission::{Charge, ChargeKind, Record};
 use crate::http::reply::Failure;

@@ -14,13 +14,13 @@ use quorate_health::status::public;
 use quorate_runtime::encode_metrics;
 use serde_json::{Value, json};
 
-use super::findings::{self, Finding, Report, State, Survey, assess, notes, tolerance};
 use super::health::{ReadCheck, failed_checks};
 use super::status::MemberStatus;
 use super::{limits, status, top};
 use crate::http::reply::{self, Reply};
 use crate::member::Member;
 use crate::usage::RuleUse;
+use quorate_health::findings::{self, Finding, Report, State, Survey, assess, notes, tolerance};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Audience {

@@ -41,8 +41,6 @@ pub(crate) mod rules;
 mod work;
 mod write_window;
 
-#[doc(hidden)]
-pub use crate::compat::authorization::*;
 pub(crate) use crate::sync::lock;
 pub(crate) use budget::{Budget, address_key};
 pub(crate) use charge::{Charge, Refused, attach};

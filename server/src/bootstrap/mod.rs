@@ -37,9 +37,6 @@ pub enum BootstrapError {
     System(#[from] std::io::Error),
 }
 
-#[doc(hidden)]
-pub use initial_members as founders;
-
 /// Determines the initial members for an uninitialized member. Waits as long as necessary for the
 /// discovery service or DNS.
 pub async fn initial_members(

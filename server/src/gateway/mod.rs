@@ -33,8 +33,6 @@ use pool::{Endpoint, Pool};
 use source::Endpoints;
 use verify::Verifier;
 
-#[doc(hidden)]
-pub use Invocation as Asked;
 pub use source::SourceError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

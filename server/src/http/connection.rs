@@ -79,7 +79,6 @@ pub trait Handler: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Reply> + Send;
 
     /// The entry point for listeners. A handler can override it to take the record from the body.
-    #[doc(hidden)]
     fn handle_incoming<'a>(
         &'a self,
         mut request: Request<Incoming>,
@@ -95,7 +94,6 @@ pub trait Handler: Clone + Send + Sync + 'static {
     fn cancels_on_eof(&self, path: &str) -> bool;
 
     /// The handler for `--listen-client-http-urls`.
-    #[doc(hidden)]
     #[must_use]
     fn for_http_urls(&self) -> Self {
         self.clone()

@@ -5,6 +5,3 @@ pub(crate) mod standby;
 
 pub use quorate_config::dns;
 pub(crate) use quorate_util::tcp;
-/// Not a stable interface.
-#[doc(hidden)]
-pub use quorate_util::tcp::listen;

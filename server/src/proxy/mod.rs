@@ -46,9 +46,6 @@ use metrics::Counts;
 use self_check::OwnAddresses;
 use watches::Watches;
 
-#[doc(hidden)]
-pub use crate::http::body::{EventBody as Subscription, StreamedBody as Relayed};
-
 /// How long startup waits for the first member list before it serves clients anyway.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 

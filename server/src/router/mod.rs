@@ -23,7 +23,6 @@ use tokio::time::{timeout, timeout_at};
 
 use crate::admin::{health, metrics, queries, rehearsal, top, traffic};
 use crate::admission::Budget;
-pub use crate::compat::backend::Backend;
 use crate::config::Settings;
 use crate::http::body_reader::{ByteBody, pass_over};
 use crate::http::cross_site::{PAGE_HEADERS, is_cross_site};
@@ -94,7 +93,7 @@ enum Audience {
 }
 
 impl Router {
-    /// Creates a router that queues requests until [`Router::open`] is called.
+    /// Creates a router that queues requests until it is opened.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -179,14 +178,6 @@ impl Router {
         proxy.charge_events_to(&self.budget);
         self.budget.enable_backstop(None);
         self.set(Opened::Proxy(proxy));
-    }
-
-    pub(crate) fn open_without_v3(&self, member: Member) {
-        self.set(Opened::Member {
-            member: Arc::new(member),
-            enabled: Enabled::ALL,
-            v3: None,
-        });
     }
 
     pub(crate) fn open_member(&self, member: Member, settings: &Settings) {
@@ -348,7 +339,7 @@ impl Router {
                 }
                 let reply = match reporter.admit().await {
                     Some(refusal) => refusal,
-                    None => member.respond_with(&head, body, *enabled).await,
+                    None => member.respond(&head, body, *enabled).await,
                 };
                 reporter.finish(&reply);
                 reply

@@ -27,21 +27,8 @@ pub(super) struct Enabled {
     pub(super) version: EtcdVersion,
 }
 
-impl Enabled {
-    pub(super) const ALL: Self = Self {
-        v2: true,
-        ui: true,
-        version: EtcdVersion::V3_7,
-    };
-}
-
 impl Member {
-    /// Handles a request with all routes enabled.
-    pub(crate) async fn respond(&self, head: &Parts, body: impl ByteBody) -> Reply {
-        self.respond_with(head, body, Enabled::ALL).await
-    }
-
-    pub(super) async fn respond_with(
+    pub(super) async fn respond(
         &self,
         head: &Parts,
         body: impl ByteBody,

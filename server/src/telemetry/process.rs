@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -16,7 +14,6 @@ use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-use super::monitoring::Monitoring;
 use super::scrape::Scraper;
 use crate::config::memory::memory_limit;
 
@@ -24,8 +21,6 @@ use crate::config::memory::memory_limit;
 #[derive(Debug)]
 pub struct ProcessMetrics {
     pub(crate) scraper: Scraper,
-    /// Set only for a program that uses the released `App`, which cannot gain a field for it.
-    pub(crate) of_app: AssertUnwindSafe<OnceLock<Arc<Monitoring>>>,
     pub(crate) data_dir: PathBuf,
     /// Refreshed at each scrape. A value that cannot be read stays as it was.
     values: Values,
@@ -53,7 +48,6 @@ impl ProcessMetrics {
     pub fn registered(registry: &mut Registry, data_dir: PathBuf) -> Self {
         let metrics = Self {
             scraper: Scraper::default(),
-            of_app: AssertUnwindSafe::default(),
             data_dir,
             values: Values::registered(registry),
         };

@@ -73,9 +73,6 @@ pub struct Tls {
 /// only after this member has opened its data directory.
 pub type DeferredTls = Arc<SetOnce<Arc<Tls>>>;
 
-#[doc(hidden)]
-pub use DeferredTls as LaterTls;
-
 #[derive(Debug)]
 pub(crate) struct Secured {
     pub(crate) stream: TlsStream<Stream>,

@@ -30,7 +30,6 @@ use crate::auth::caller::certificate_name;
 use crate::auth::driver::{proposed, run_with};
 use crate::auth::moving::ONLY_V3;
 use crate::auth::revocation::WatchAccess;
-pub use crate::compat::app_handlers::serve_keys as serve;
 use crate::config::LocalReads;
 use crate::http::body::{self, Aborted};
 use crate::http::body_reader::ByteBody;

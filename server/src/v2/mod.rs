@@ -17,6 +17,3 @@ pub mod path;
 pub mod stats;
 pub mod token;
 pub mod watch;
-
-#[doc(hidden)]
-pub use crate::calendar as date;

@@ -8,10 +8,7 @@ use quorate_core::raft::Role;
 use quorate_runtime::Follower;
 use serde::Serialize;
 
-use super::date;
-pub use crate::compat::app_handlers::{
-    stats_leader as leader, stats_member as member, stats_store as store,
-};
+use crate::calendar;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 
@@ -197,7 +194,7 @@ fn stopped() -> Reply {
 
 fn rfc3339(time: SystemTime) -> String {
     let mut text = Vec::new();
-    date::write_rfc3339(&mut text, u128::from(date::unix_nanos(time)));
+    calendar::write_rfc3339(&mut text, u128::from(calendar::unix_nanos(time)));
     String::from_utf8(text).expect("digits and signs")
 }
 

@@ -7,7 +7,6 @@ use http_body_util::Full;
 use quorate_util::random;
 
 use super::keys;
-pub use crate::compat::app_handlers::serve_token as serve;
 use crate::http::access::OverTls;
 use crate::http::reply::{self, Reply};
 use crate::member::Member;

@@ -21,14 +21,10 @@ use crate::admission::Record;
 use crate::auth::authorize::Denied;
 use crate::auth::revocation::WatchAccess;
 use crate::calendar::{Calendar, unix_nanos};
-pub use crate::compat::app_handlers::serve_watch as serve;
 use crate::http::body::{Aborted, Body, EventBody, EventSource};
 use crate::http::reply::{self, Reply};
 use crate::member::Member;
 use crate::telemetry::counters::Open;
-
-#[doc(hidden)]
-pub use crate::http::body::EventBody as Stream;
 
 /// The default heartbeat interval of server-sent events, below the idle timeouts of common proxies.
 const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(15);

@@ -25,7 +25,6 @@ mod leases;
 mod limits;
 mod logs;
 mod membership;
-mod moved_paths;
 mod older_copy;
 mod outages;
 mod peer_tls;

@@ -206,7 +206,7 @@ async fn watchers(cluster: &Cluster) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_of_one_key_share_one_upstream_watch() {
     const WATCHERS: usize = 500;
-    let _ = quorate::server::raise_files();
+    let _ = quorate_util::files::raise_limit();
     let (cluster, proxy) = with_one_member(&[]).await;
     let (mut polls, mut streams) = (Vec::new(), Vec::new());
     for _ in 0..WATCHERS {

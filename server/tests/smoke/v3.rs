@@ -1,9 +1,9 @@
 //! Tests of the v3 API: beside v2 clients of other members, over mutual TLS, and in a backup.
 
 use futures_util::stream;
-use quorate::client::GrpcClient;
-use quorate::proto as pb;
-use quorate::proto::compare::{CompareTarget, TargetUnion};
+use quorate_client::GrpcClient;
+use quorate_proto as pb;
+use quorate_proto::compare::{CompareTarget, TargetUnion};
 use serde_json::{Value, json};
 
 use crate::support::client::Client;

@@ -8,9 +8,9 @@ use quorate_core::NodeId;
 use quorate_runtime::{Node, View};
 use tokio::time::sleep;
 
-use crate::admin::findings::{Finding, Severity};
 use crate::sync::stopping;
 use crate::telemetry::event_log::{EventLog, Kind};
+use quorate_health::findings::{Finding, Severity};
 
 const CATCH_UP_POLL: Duration = Duration::from_millis(500);
 

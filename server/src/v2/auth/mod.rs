@@ -21,7 +21,6 @@ use crate::auth::driver::proposed;
 use crate::auth::moving::refuse_during_move;
 use crate::auth::passwords::PasswordError;
 use crate::auth::{LIST_BYTES_MAX, LIST_MAX};
-pub use crate::compat::app_handlers::serve_auth as serve;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 

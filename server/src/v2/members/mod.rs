@@ -11,9 +11,6 @@ use http::{Method, StatusCode};
 
 use self::list::{MemberList, document};
 use super::headers;
-pub use crate::compat::app_handlers::{
-    members_for_peers as for_peers, members_machines as machines, serve_members as serve,
-};
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 use crate::version;

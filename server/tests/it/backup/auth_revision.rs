@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use quorate::backup::etcd::{self, ReadOptions, SnapshotFile};
+use quorate_backup::etcd::{self, ReadOptions, SnapshotFile};
 use serde_json::json;
 
 use super::{Ctl, on};

@@ -7,8 +7,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate::backup::etcd::{self, ReadOptions};
-use quorate::backup::format::Contents;
+use quorate_backup::etcd::{self, ReadOptions};
+use quorate_backup::format::Contents;
 use serde_json::Value as Json;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;

@@ -11,7 +11,7 @@ use std::io::Cursor;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate::backup::etcd::SnapshotFile;
+use quorate_backup::etcd::SnapshotFile;
 use quorate_core::store::backup::Record;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value as Json, json};

@@ -4,8 +4,8 @@
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{ChildStderr, Stdio};
 
-use quorate::proto as pb;
 use quorate_harness::Signal;
+use quorate_proto as pb;
 
 use super::import_v3::contents;
 use super::{Ctl, on};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quorate::backup::format::{self, Error, Header, Reader};
+use quorate_backup::format::{self, Error, Header, Reader};
 use quorate_core::store::backup::{self, Node, Record};
 use quorate_core::store::{Path, Role, User, Value};
 use ring::digest::{SHA256, digest};

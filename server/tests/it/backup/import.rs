@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quorate::backup::tree;
+use quorate_backup::tree;
 use quorate_harness::{Signal, Wait};
 use serde_json::json;
 

@@ -1,8 +1,8 @@
 //! Tests of `import --from-v3`, with quorate as the source. tests/interop/etcd/import_v3.py uses
 //! etcd.
 
-use quorate::client::GrpcClient;
-use quorate::proto as pb;
+use quorate_client::GrpcClient;
+use quorate_proto as pb;
 use serde_json::json;
 use tonic::Code;
 

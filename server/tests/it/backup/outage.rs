@@ -3,9 +3,9 @@
 use std::fs;
 
 use futures_util::{TryStreamExt as _, stream};
-use quorate::client::GrpcClient;
-use quorate::proto as pb;
+use quorate_client::GrpcClient;
 use quorate_harness::Signal;
+use quorate_proto as pb;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 

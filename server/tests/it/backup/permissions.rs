@@ -4,7 +4,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use quorate::backup::etcd::bcrypt_hash;
+use quorate_backup::etcd::bcrypt_hash;
 use quorate_core::store::{Auth, AuthEdit, Grant, Role, User};
 
 use super::format::{encode, sample};

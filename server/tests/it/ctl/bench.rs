@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::proto::{LeaseLeasesRequest, RangeRequest};
+use quorate_proto::{LeaseLeasesRequest, RangeRequest};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};

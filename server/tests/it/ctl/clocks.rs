@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate::backup::archive::{now_ms, time_text};
+use quorate_backup::archive::{now_ms, time_text};
 use tokio::time::sleep;
 
 use super::{Ctl, Finished, with_server};

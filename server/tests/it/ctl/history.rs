@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate::proto as pb;
+use quorate_proto as pb;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -23,7 +23,7 @@ const ALL: &str = "history?key=AA%3D%3D&range_end=AA%3D%3D";
 const TOLERANCE_MS: i64 = 150;
 
 fn now_ms() -> i64 {
-    quorate::backup::archive::now_ms().cast_signed()
+    quorate_backup::archive::now_ms().cast_signed()
 }
 
 /// Sends a GET to `/admin/` + `target`, and returns the status and the document.

@@ -2,8 +2,8 @@
 //! a user. They cover enforcement in each API, who may see and set rules, and invalid input.
 
 use futures_util::future::join_all;
-use quorate::client::GrpcClient;
-use quorate::proto as pb;
+use quorate_client::GrpcClient;
+use quorate_proto as pb;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

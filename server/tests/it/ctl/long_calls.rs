@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use http::{HeaderMap, HeaderValue, Response};
 use prost::Message as _;
-use quorate::proto as pb;
+use quorate_proto as pb;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::Ctl;

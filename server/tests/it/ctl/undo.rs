@@ -6,8 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::backup::archive::{now_ms, time_text};
-use quorate::client::GrpcClient;
+use quorate_backup::archive::{now_ms, time_text};
+use quorate_client::GrpcClient;
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;

@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use quorate::client::GrpcClient;
+use quorate_client::GrpcClient;
 use tokio::time::sleep;
 
 use super::Ctl;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use bytes::Bytes;
-use quorate::client::GrpcClient;
+use quorate_client::GrpcClient;
 use serde_json::{Value, json};
 
 use super::{Ctl, with_server};

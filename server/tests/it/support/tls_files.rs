@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use quorate::client::GrpcClient;
-use quorate::config::Trust;
+use quorate_client::GrpcClient;
+use quorate_client::Trust;
 
 use crate::support::authority::{Authority, Pair, replace};
 use crate::support::caller::TlsClient;

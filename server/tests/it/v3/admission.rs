@@ -90,7 +90,7 @@ async fn more_large_puts_than_fit_the_budget_take_turns() {
 
 #[tokio::test]
 async fn connections_behind_one_address_may_fill_most_of_the_budget() {
-    assert!(quorate::server::raise_files() > 4096, "raise ulimit -n");
+    assert!(quorate_util::files::raise_limit() > 4096, "raise ulimit -n");
     let server = TestServer::start(&[SMALL_BUDGET]).await;
     let clients: Vec<_> = (0..450).map(|_| connect(server.address)).collect();
     for client in clients.iter().chain(&clients) {

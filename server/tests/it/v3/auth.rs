@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::client::GrpcClient;
+use quorate_client::GrpcClient;
 use quorate_core::store::backup::Record;
 use serde_json::json;
 use tonic::Code;
@@ -151,7 +151,7 @@ async fn a_password_is_stored_as_bcrypt_and_so_has_at_most_72_bytes() {
     }
     let saved = ctl.command("--api=v2 snapshot save -").output().await;
     let saved = saved.expect("quoratectl runs").stdout;
-    let records = quorate::backup::format::Reader::new(&*saved).expect("a backup");
+    let records = quorate_backup::format::Reader::new(&*saved).expect("a backup");
     let hashes = records.filter_map(|record| {
         let Record::User(_, user) = record.expect("a record") else {
             return None;

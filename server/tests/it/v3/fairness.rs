@@ -7,7 +7,7 @@ use std::fmt::Debug;
 use std::iter::repeat_n;
 use std::time::Duration;
 
-use quorate::proto::request_op::Request;
+use quorate_proto::request_op::Request;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

@@ -22,7 +22,7 @@ const WEBSOCKET: &[u8] = b"GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgr
 
 /// Starts a member with http and https on one port.
 fn start(flag: &str) -> (Scratch, Process) {
-    assert!(quorate::server::raise_files() > 4096, "raise ulimit -n");
+    assert!(quorate_util::files::raise_limit() > 4096, "raise ulimit -n");
     let flags = [
         "--listen-client-urls=http://127.0.0.1:0,https://127.0.0.1:0",
         "--advertise-client-urls=http://127.0.0.1:2379",

@@ -5,7 +5,7 @@ use std::iter::{once, repeat_n};
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate::proto::request_op::Request;
+use quorate_proto::request_op::Request;
 
 use super::*;
 use crate::support::exposition::metric;

@@ -29,9 +29,9 @@ use std::net::SocketAddr;
 
 use base64::Engine as _;
 use bytes::Bytes;
-use quorate::client::GrpcClient;
-use quorate::proto as pb;
-use quorate::proto::watch_request::RequestUnion;
+use quorate_client::GrpcClient;
+use quorate_proto as pb;
+use quorate_proto::watch_request::RequestUnion;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;

@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use quorate::backup::format::Reader;
+use quorate_backup::format::Reader;
 use quorate_core::store::backup::Record;
 use quorate_harness::Wait;
 use serde_json::{Value as Json, json};

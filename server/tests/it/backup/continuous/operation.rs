@@ -6,7 +6,7 @@ use std::io::Read as _;
 use std::thread::sleep;
 use std::time::Duration;
 
-use quorate::backup::archive::{now_ms, time_text};
+use quorate_backup::archive::{now_ms, time_text};
 use serde_json::json;
 
 use super::damage::field;

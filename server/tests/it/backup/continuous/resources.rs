@@ -7,7 +7,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate::backup::archive::{Archive, Location, Mark, Timeline};
+use quorate_backup::archive::{Archive, Location, Mark, Timeline};
 use quorate_core::rng::Rng;
 use quorate_harness::{Wait, memory};
 

@@ -25,7 +25,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use quorate::admin::findings::{Advice, Remedy, Severity};
+use quorate_health::findings::{Advice, Remedy, Severity};
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use quorate::admin::findings::{Advice, Remedy};
+use quorate_health::findings::{Advice, Remedy};
 use tokio::net::TcpStream;
 
 use super::scenarios::{JOIN, OPEN, UNPROTECTED};

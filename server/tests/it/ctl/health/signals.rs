@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use quorate::admin::findings::{
+use quorate_health::findings::{
     Finding, Member, Report, Severity, State, Survey, advertised_urls, alert_rules, assess, notes,
     tolerance,
 };

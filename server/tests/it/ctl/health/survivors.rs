@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use quorate::admin::findings::Advice;
+use quorate_health::findings::Advice;
 use serde_json::Value;
 
 use super::{Findings, Lab};

@@ -1,8 +1,8 @@
 //! The states of a cluster: what works in each, and what the reports must say.
 
-use quorate::admin::findings::Advice::{self, *};
-use quorate::admin::findings::Remedy::{self, *};
-use quorate::admin::findings::Severity::{self, Failure, Unknown, Warning};
+use quorate_health::findings::Advice::{self, *};
+use quorate_health::findings::Remedy::{self, *};
+use quorate_health::findings::Severity::{self, Failure, Unknown, Warning};
 
 /// What clients experience.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
