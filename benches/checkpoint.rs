@@ -70,6 +70,7 @@ async fn measure_member(keys: usize) -> Result<(), Box<dyn Error>> {
         let directory = tempfile::tempdir()?;
         let mut options = Options::new(directory.path().join("data"));
         options.core.checkpoint_bytes = changed * weight;
+        (options.scales_checkpoints, options.quota_bytes) = (false, None);
         let (node, running) = start(options).await?;
         // A single member becomes leader as soon as its vote is durable.
         while node.propose(short_history()).await.is_err() {

@@ -9,7 +9,7 @@ use quorate_core::store::v3::{
     WatchUpdate,
 };
 use quorate_core::store::{self, Body, Consistency, Query};
-use quorate_runtime::{ExtendedOptions, Node, Options, Running};
+use quorate_runtime::{Node, Options, Running};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -27,9 +27,8 @@ async fn main() -> Result<()> {
 async fn start(data_dir: &Path) -> Result<(Node, Running)> {
     let mut options = Options::new(data_dir);
     options.request_timeout = Duration::from_secs(30);
-    let mut extended = ExtendedOptions::default();
-    extended.quota_bytes = Some(64 << 20);
-    Ok(quorate_runtime::start_with(options, extended).await?)
+    options.quota_bytes = Some(64 << 20);
+    Ok(quorate_runtime::start(options).await?)
 }
 
 async fn count_run(node: &Node) -> Result<u64> {

@@ -4,25 +4,17 @@ pub use quorate_storage::error::{Damage, StartError};
 use quorate_storage::replaced::{Successor, describe};
 use thiserror::Error;
 
-/// Why a running member stopped with an error. It succeeds [`Fatal`], which cannot gain variants.
+/// Why a running member stopped with an error. After a failure, the next start verifies its files.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum StopError {
-    /// The member's storage or one of its threads failed.
-    #[error(transparent)]
-    Fatal(#[from] Fatal),
     /// Another cluster has replaced the member's. Its data is kept, but it does not start again.
     #[error("{}", describe(.0).explain())]
     Replaced(Successor),
-}
-
-/// Why a running member stopped by itself. The next start verifies its files.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Fatal {
     /// A WAL write or sync failed. It must not be retried, because the state on disk is unknown.
     /// Or files are corrupt or missing at a stop, and cannot be repaired.
     #[error("{0}")]
-    Log(String),
+    Storage(String),
     /// A thread panicked, which is a bug. The member stops rather than run without that thread.
     #[error("the {thread} thread panicked: {message}")]
     Panic {

@@ -11,20 +11,19 @@ use quorate_core::start::{
 use quorate_storage::replaced::Successor;
 use tracing::{info, warn};
 
-use crate::config::{ExtendedOptions, Options};
+use crate::config::Options;
 use crate::error::StartError;
 use crate::origin::Origin;
 use crate::storage::directory::contents::Contents;
-use crate::storage::directory::state::is_formatted;
 use crate::transport::probe::{self, Response};
 
-/// Finds out what [`start_with`](crate::start_with) would do. Its methods block.
+/// Finds out what [`start`](crate::start) would do. Its methods block.
 ///
 /// ```
 /// use quorate_core::start::Action;
-/// use quorate_runtime::{ExtendedOptions, Inspection, Options};
+/// use quorate_runtime::{Inspection, Options};
 ///
-/// let mut inspection = Inspection::new(Options::new("missing"), ExtendedOptions::default());
+/// let mut inspection = Inspection::new(Options::new("missing"));
 /// assert_eq!(inspection.decide()?.action(), Action::Bootstrap);
 /// # Ok::<(), quorate_runtime::StartError>(())
 /// ```
@@ -34,7 +33,6 @@ pub struct Inspection {
     /// What is known so far. The caller may add facts of its own.
     pub facts: Facts,
     options: Options,
-    extended: ExtendedOptions,
     contents: Contents,
     /// Read together with the log.
     membership: Option<Membership>,
@@ -45,15 +43,14 @@ pub struct Inspection {
 impl Inspection {
     /// Reads the small files of the data directory.
     #[must_use]
-    pub fn new(options: Options, extended: ExtendedOptions) -> Self {
-        let contents = Contents::read(&options, &extended);
+    pub fn new(options: Options) -> Self {
+        let contents = Contents::read(&options);
         let mut facts = Facts::default();
-        facts.flags = flags(&options, &extended);
+        facts.flags = flags(&options);
         facts.directory = contents.facts.clone();
         Self {
             facts,
             options,
-            extended,
             contents,
             membership: None,
             successor: None,
@@ -118,7 +115,7 @@ impl Inspection {
             Decision::NothingToJoin => return StartError::Unformatted { path: data_dir },
             Decision::AlreadyBootstrapped => return StartError::NotFounded { member: name },
             Decision::Replaced | Decision::AmbiguousForce => "start on",
-            _ if self.extended.force_new_cluster => "force a new cluster from",
+            _ if self.options.force_new_cluster => "force a new cluster from",
             _ => "start on",
         };
         let cause = io::Error::other(decision.explain(&self.facts));
@@ -127,7 +124,13 @@ impl Inspection {
 
     fn query(&self, urls: &[String], is_patient: bool) -> Result<Vec<Response>, StartError> {
         let (listen, tls) = (&self.options.peer_listen, &self.options.peer_tls);
-        probe::query(urls, listen, tls, &self.extended.peer_tls, is_patient)
+        probe::query(
+            urls,
+            listen,
+            tls,
+            &self.options.peer_tls_options,
+            is_patient,
+        )
     }
 
     fn query_own_urls(&self) -> Result<Address, StartError> {
@@ -157,7 +160,7 @@ impl Inspection {
         let urls = Vec::from_iter(targets.iter().flat_map(|it| it.urls.clone()));
         // A survivor that is missed would serve beside this one.
         let mut responses = self
-            .query(&urls, self.extended.force_new_cluster)?
+            .query(&urls, self.options.force_new_cluster)?
             .into_iter();
         let peers = targets.into_iter().map(|mut target| {
             for (url, response) in target.urls.into_iter().zip(&mut responses) {
@@ -250,19 +253,17 @@ struct Target {
     identity: Option<Identity>,
 }
 
-fn flags(options: &Options, extended: &ExtendedOptions) -> Flags {
+fn flags(options: &Options) -> Flags {
     let mut flags = Flags::default();
-    flags.lists_others = extended.join && options.other_urls().next().is_some();
-    // A program may format the directory with `disk_id`, and then start without `format`.
-    let may_bootstrap = options.format || !extended.join && is_formatted(&options.data_dir);
-    flags.is_existing = flags.lists_others || !may_bootstrap;
-    flags.permit = extended.permit;
-    flags.force = match (extended.force_new_cluster, extended.forces_another_member) {
+    flags.lists_others = options.join && options.other_urls().next().is_some();
+    flags.is_existing = options.join;
+    flags.permit = options.permit;
+    flags.force = match (options.force_new_cluster, options.forces_another_member) {
         (true, _) => Force::Here,
         (false, true) => Force::Elsewhere,
         (false, false) => Force::Off,
     };
-    flags.replaces = extended.replaces_cluster;
-    flags.bumps_revision = extended.bump_revision.is_some();
+    flags.replaces = options.replaces_cluster;
+    flags.bumps_revision = options.bump_revision.is_some();
     flags
 }

@@ -28,9 +28,9 @@
 //! - Only the driver touches the replica. Every event reaches it through its inbox. Client
 //!   requests are bounded ([`Options::inbox_max`]); disk completions are never refused.
 //! - The driver and the connections to members run on threads of their own, unless
-//!   [`ExtendedOptions::drive_on_runtime`] is set. The caller's tasks cannot delay them.
+//!   [`Options::drive_on_runtime`] is set. The caller's tasks cannot delay them.
 //! - Clients receive only responses that core produced, and core responds only after `Persisted`.
-//! - A failed WAL write or sync is never retried: the member stops ([`Fatal`]).
+//! - A failed WAL write or sync is never retried: the member stops ([`StopError`]).
 //! - A failed checkpoint loses nothing: its changes return to core and the tables are reopened.
 //! - The tables are opened only after their checksums are verified, and their rows are trusted
 //!   only if the state hash matches.
@@ -57,7 +57,6 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
-mod compat;
 mod config;
 mod driver;
 mod error;
@@ -80,12 +79,10 @@ mod transport;
 mod util;
 mod workers;
 
-#[doc(hidden)]
-pub use compat::{Names, News, is_born};
-pub use config::{ExtendedOptions, Options};
-pub use error::{Damage, Fatal, StartError, StopError};
+pub use config::Options;
+pub use error::{Damage, StartError, StopError};
 pub use inspection::Inspection;
-pub use lifecycle::{Running, start, start_with};
+pub use lifecycle::{Running, start};
 pub use mailbox::LazyRead;
 pub use mailbox::unread::UnreadMeter;
 pub use mailbox::v3::V3Header;
@@ -110,7 +107,7 @@ pub use storage::backup_ages::BackupKind;
 pub use storage::directory::contents::{is_in_use, is_replaced, member_in};
 pub use storage::directory::disk_id;
 pub use storage::directory::offline::{read_maybe_running, read_stopped};
-pub use storage::directory::restore::{RestoreOptions, is_restored, restore, restore_with};
+pub use storage::directory::restore::{RestoreOptions, is_restored, restore};
 pub use storage::directory::state::{
     DirectoryState, bootstrap_token, is_formatted, is_initialized,
 };

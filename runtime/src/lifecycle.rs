@@ -24,9 +24,9 @@ use tokio::sync::{oneshot, watch};
 use tracing::{error, info};
 
 use crate::cluster::Peers;
-use crate::config::{ExtendedOptions, Options};
+use crate::config::Options;
 use crate::driver::{Driver, STOP_TIMEOUT, Stopped, policy};
-use crate::error::{Fatal, StartError, StopError};
+use crate::error::{StartError, StopError};
 use crate::identity::{Identity, cluster_secret};
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::recovered_auth::RecoveredAuth;
@@ -68,25 +68,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limits are inconsistent (see [`Options::check`]), or this is not called in a tokio runtime
 /// with timers and I/O enabled.
 pub async fn start(options: Options) -> Result<(Node, Running), StartError> {
-    start_with(options, ExtendedOptions::default()).await
+    start_in(options, Os::disk()).await
 }
 
-/// As [`start`], with further options.
-///
-/// # Errors
-/// As [`start`].
-pub async fn start_with(
-    options: Options,
-    extended: ExtendedOptions,
-) -> Result<(Node, Running), StartError> {
-    start_in(options, extended, Os::disk()).await
-}
-
-pub(crate) async fn start_in(
-    options: Options,
-    extended: ExtendedOptions,
-    disk: Disk,
-) -> Result<(Node, Running), StartError> {
+pub(crate) async fn start_in(options: Options, disk: Disk) -> Result<(Node, Running), StartError> {
     options.check();
     let inbox = Arc::new(Inbox::new(options.inbox_max));
     let (ended, end) = oneshot::channel();
@@ -96,12 +81,12 @@ pub(crate) async fn start_in(
         let inbox = Arc::clone(&inbox);
         // Peer traffic gets its own thread and runtime, unless the caller's is to be used.
         let peer_thread =
-            (!extended.drive_on_runtime).then(|| RuntimeThread::start("quorate-peers"));
+            (!options.drive_on_runtime).then(|| RuntimeThread::start("quorate-peers"));
         let peer_thread = (peer_thread.transpose())
             .map_err(|e| StartError::io("start a thread for", &path, e))?;
         let runtime = (peer_thread.as_ref()).map_or_else(Handle::current, |it| it.handle().clone());
         move || {
-            let result = member_main(&options, &extended, disk, &inbox, &runtime, started);
+            let result = member_main(&options, disk, &inbox, &runtime, started);
             if let Some(mut thread) = peer_thread {
                 thread.stop();
             }
@@ -139,7 +124,7 @@ impl Running {
     /// # Panics
     /// If called again after it has returned.
     pub async fn wait(&mut self) -> Result<(), StopError> {
-        (&mut self.end).await.map_err(|_| Fatal::Panic {
+        (&mut self.end).await.map_err(|_| StopError::Panic {
             thread: "quorate",
             message: "it exited without a result".to_owned(),
         })?
@@ -153,10 +138,10 @@ impl Running {
     /// Shuts the member down gracefully and waits until it has stopped.
     ///
     /// # Errors
-    /// As [`Running::ended`].
-    pub async fn stop(mut self) -> Result<(), Fatal> {
+    /// As [`Running::wait`].
+    pub async fn stop(mut self) -> Result<(), StopError> {
         self.ask_to_stop();
-        Ok(self.wait().await?)
+        self.wait().await
     }
 
     /// Stops the member as if its process were killed, and waits until it releases its directory.
@@ -164,7 +149,7 @@ impl Running {
     pub(crate) async fn kill(mut self) {
         let _ = self
             .inbox
-            .send(Mail::Fatal(Fatal::Log("killed".to_owned())));
+            .send(Mail::Fatal(StopError::Storage("killed".to_owned())));
         let _ = self.wait().await;
     }
 }
@@ -177,7 +162,6 @@ impl Drop for Running {
 
 fn member_main(
     options: &Options,
-    extended: &ExtendedOptions,
     disk: Disk,
     inbox: &Arc<Inbox<Mail>>,
     runtime: &Handle,
@@ -189,9 +173,7 @@ fn member_main(
     let clock = Clock::start();
     let metrics = Arc::new(Metrics::new());
     let last_write_before_start = last_write(&options.data_dir);
-    let prepared = prepare(
-        options, extended, disk, port, inbox, &metrics, runtime, clock,
-    );
+    let prepared = prepare(options, disk, port, inbox, &metrics, runtime, clock);
     let (data_dir, misplaced_log, recovered, peers) = match prepared {
         Ok(Some(prepared)) => prepared,
         Ok(None) => {
@@ -210,7 +192,7 @@ fn member_main(
         (*data_dir).clone(),
         &recovered.files.tables,
         recovered.opening.birth.cluster_id(),
-        extended.backup_log_bytes,
+        Some(options.backup_log_bytes),
         workers.links(inbox, Arc::clone(&metrics.storage)),
     );
     let backup_ages = BackupAges::default();
@@ -231,7 +213,7 @@ fn member_main(
         member_changes,
         is_removed: false.into(),
         successor: OnceLock::new(),
-        space: SpaceState::new(extended.quota_bytes),
+        space: SpaceState::new(options.quota_bytes),
         v3: V3Shared::new(),
         times: SharedTimes::new(times::load(&data_dir)),
         backlogs: Backlogs::default(),
@@ -249,7 +231,7 @@ fn member_main(
     });
     let _ = started.send(Ok(Node::new(Arc::clone(&shared))));
     run(
-        data_dir, recovered, peers, clock, options, extended, &shared, workers, changes, runtime,
+        data_dir, recovered, peers, clock, options, &shared, workers, changes, runtime,
     )
 }
 
@@ -259,18 +241,16 @@ fn run(
     peers: Peers,
     clock: Clock,
     options: &Options,
-    extended: &ExtendedOptions,
     shared: &Arc<Shared>,
     workers: Workers,
     changes: watch::Sender<()>,
     runtime: &Handle,
 ) -> Result<(), StopError> {
     let mut transfer = TransferLimits::default();
-    transfer.history_bytes_max = extended.snapshot_history_bytes.unwrap_or(u64::MAX);
+    transfer.history_bytes_max = options.snapshot_history_bytes;
     let policies = Policies {
         space: SpaceLimits::new(&options.core, &options.wal, options.reserve_bytes),
-        merges: MergePolicy::new(&options.core)
-            .with_scaled_checkpoints(extended.scales_checkpoints),
+        merges: MergePolicy::new(&options.core).with_scaled_checkpoints(options.scales_checkpoints),
         transfer,
     };
     let (files, store) = (recovered.files, &recovered.opening.store);
@@ -309,7 +289,7 @@ fn run(
         }),
     ];
 
-    let mut result: Result<(), StopError> = {
+    let mut result = {
         let (shared, workers) = (Arc::clone(shared), workers.clone());
         catch_panic("driver", || {
             let mut cluster = ClusterOptions::new(cluster_secret());
@@ -317,7 +297,7 @@ fn run(
             cluster.ticket = recovered.ticket;
             let replica = Replica::builder(recovered.opening, cluster)
                 .config(options.core.clone())
-                .policy(policy(options, extended))
+                .policy(policy(options))
                 .purged(data_dir.purged())
                 .start(clock.now());
             shared.membership.store(Arc::clone(replica.membership()));
@@ -329,7 +309,7 @@ fn run(
             let driver = Driver::new(
                 replica, clock, shared, workers, peers, snapshots, changes, options,
             );
-            let stopped = if extended.drive_on_runtime || extended.drive_on_peer_thread {
+            let stopped = if options.drive_on_runtime || options.drive_on_peer_thread {
                 run_as_task(driver, runtime)?
             } else {
                 Some(driver.run_blocking()?)
@@ -379,7 +359,7 @@ fn run(
     {
         for thread in threads {
             let joined = thread.join().expect("a worker's panic is caught in it");
-            result = result.and(joined.map_err(StopError::Fatal));
+            result = result.and(joined);
         }
         drop(data_dir);
     } else {
@@ -387,15 +367,15 @@ fn run(
         // The thread may still write, so keep the directory locked until the process exits.
         mem::forget(data_dir);
         if is_repairing(&result) {
-            result = Err(unrepaired("the repair of its files timed out").into());
+            result = Err(unrepaired("the repair of its files timed out"));
         }
     }
     info!("stopped");
     result
 }
 
-fn unrepaired(what: &str) -> Fatal {
-    Fatal::Log(format!(
+fn unrepaired(what: &str) -> StopError {
+    StopError::Storage(format!(
         "this member may not start again: {what}; if it does not, replace it or restore a backup"
     ))
 }
@@ -435,8 +415,8 @@ fn wait_for_threads<T>(threads: &[JoinHandle<T>], timeout: Duration) -> bool {
 fn spawn(
     name: &'static str,
     shared: &Arc<Shared>,
-    body: impl FnOnce() -> Result<(), Fatal> + Send + 'static,
-) -> JoinHandle<Result<(), Fatal>> {
+    body: impl FnOnce() -> Result<(), StopError> + Send + 'static,
+) -> JoinHandle<Result<(), StopError>> {
     let shared = Arc::clone(shared);
     let run = move || {
         catch_panic(name, body).inspect_err(|fatal| {
@@ -449,14 +429,14 @@ fn spawn(
         .expect("the system gives a member its threads")
 }
 
-fn catch_panic<E: From<Fatal>>(
+fn catch_panic(
     thread: &'static str,
-    body: impl FnOnce() -> Result<(), E>,
-) -> Result<(), E> {
+    body: impl FnOnce() -> Result<(), StopError>,
+) -> Result<(), StopError> {
     // Unwind safety: unwinding drops what the body owned, and the member then stops.
     panic::catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|panic| {
         let message = panic_message(&*panic);
-        Err(Fatal::Panic { thread, message }.into())
+        Err(StopError::Panic { thread, message })
     })
 }
 

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tracing::warn;
 
 use crate::cluster::{self, Peers, StartContext};
-use crate::config::{ExtendedOptions, Options};
+use crate::config::Options;
 use crate::error::StartError;
 use crate::inspection::Inspection;
 use crate::mailbox::Mail;
@@ -35,7 +35,6 @@ type Prepared = (DataDir, Option<MisplacedLog>, RecoveredState, Peers);
 /// stop first.
 pub(crate) fn prepare(
     options: &Options,
-    extended: &ExtendedOptions,
     disk: Disk,
     mut port: Option<StartingPort>,
     inbox: &Arc<Inbox<Mail>>,
@@ -49,25 +48,20 @@ pub(crate) fn prepare(
     if contents::is_in_use(path) {
         return Err(in_use());
     }
-    let Some((decision, stage)) = decide(options, extended, &mut port, inbox)? else {
+    let Some((decision, stage)) = decide(options, &mut port, inbox)? else {
         return Ok(None);
     };
     let (was_formatted, names) = (is_formatted(path), DataDir::names_in(path));
-    let options = Options {
-        format: stage == Stage::Empty,
-        ..options.clone()
-    };
-    let mut data_dir = DataDir::open(&options, disk)?;
+    let mut data_dir = DataDir::open(options, disk, stage == Stage::Empty)?;
     if contents::stage(path)? != stage {
         // Another process, such as a restore, has used the directory since the decision.
         return Err(in_use());
     }
     let (identity, state) = data_dir.identity()?;
-    let misplaced = data_dir.place_log(extended.wal_dir.as_deref(), identity.disk, !state.born)?;
+    let misplaced = data_dir.place_log(options.wal_dir.as_deref(), identity.disk, !state.born)?;
     let context = StartContext {
         data_dir: &data_dir,
-        options: &data_dir.bootstrap_options(&options)?,
-        extended,
+        options: &data_dir.bootstrap_options(options)?,
         identity: Arc::new(identity),
         inbox,
         metrics,
@@ -98,11 +92,10 @@ pub(crate) fn prepare(
 /// it is based on. Returns `None` if the member is asked to stop first.
 fn decide(
     options: &Options,
-    extended: &ExtendedOptions,
     port: &mut Option<StartingPort>,
     inbox: &Inbox<Mail>,
 ) -> Result<Option<(Decision, Stage)>, StartError> {
-    let mut inspection = Inspection::new(options.clone(), extended.clone());
+    let mut inspection = Inspection::new(options.clone());
     let (throttle, mut has_yielded) = (LogThrottle::new(1, LOG_INTERVAL), false);
     loop {
         let decision = inspection.decide()?;

@@ -5,7 +5,7 @@
 pub(crate) use quorate_config::{
     BODIES_BYTES_MAX, Bypassed, DiscoveryOptions, EtcdVersion, Http2Options, JwtKey, LogOutput,
     Settings, StatefulSet, TraceOptions, gateway, holds_etcd_data, holds_member, mask_secrets,
-    memory, origin,
+    origin,
 };
 pub use quorate_config::{
     BODY_BYTES_MAX, BootstrapMethod, ClientTls, Cluster, ETCD_VERSION, Extended, Hosts, Invocation,

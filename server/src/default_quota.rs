@@ -10,10 +10,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_runtime::DirectoryState;
-use quorate_util::files;
+use quorate_util::{files, memory};
 use tracing::warn;
 
-use crate::config::{Settings, memory};
+use crate::config::Settings;
 
 /// Holds a decimal number of bytes. Earlier releases ignore the file.
 const FILE: &str = "default-quota";

@@ -14,10 +14,6 @@ use crate::config::Settings;
 /// keeps the old and the new value of each.
 const BYTES_MAX: u64 = 32 << 30;
 
-/// Without `--history-bytes`, the most history that a member fetches with a snapshot. More would
-/// delay its return by minutes, for revisions that the other members still have.
-pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
-
 /// The settings to propose, if the cluster lacks those that the flags and the disk call for.
 pub(crate) async fn settings(
     node: &Node,

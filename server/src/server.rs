@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use quorate_core::RequestError;
 use quorate_core::start::{Action, Decision};
 use quorate_core::store::{Command, Operation, Publish};
-use quorate_runtime::{Fatal, Node, PeerTls, Running, StartError, View};
+use quorate_runtime::{Node, PeerTls, Running, StartError, StopError, View};
 pub use quorate_util::files::raise_limit as raise_files;
 use quorate_util::task::{spawn, spawn_blocking};
 use tokio::sync::{oneshot, watch};
@@ -29,9 +29,7 @@ use crate::probes::Probes;
 use crate::proxy::{Proxy, ProxyError};
 use crate::router::Router;
 pub use crate::start::dry_run::{DryRun, dry_run};
-use crate::start::{
-    Plan, Refusal, extended_options, note_data_dir, record_loopback, runtime_options, use_up_permit,
-};
+use crate::start::{Plan, Refusal, note_data_dir, record_loopback, runtime_options, use_up_permit};
 use crate::statefulset::Pod;
 use crate::telemetry::event_log::Run;
 use crate::telemetry::health_inputs::HealthInputs;
@@ -121,9 +119,9 @@ pub enum ServeError {
     /// The proxy's TLS configuration is invalid.
     #[error(transparent)]
     Proxy(#[from] ProxyError),
-    /// The member stopped with a fatal error.
+    /// The member failed, or another cluster has replaced its own.
     #[error(transparent)]
-    Fatal(#[from] Fatal),
+    Stop(#[from] StopError),
     /// The open file limit is too low for a member.
     #[error(
         "the open file limit is {files}, but a member needs at least {least}; raise it with \
@@ -194,16 +192,16 @@ impl Server {
             return Self::proxy(&plan.settings, serving, &router, &tls).await;
         }
         let settings = plan.settings;
-        let mut extended = extended_options(&settings);
-        if extended.force_new_cluster
+        let mut options = runtime_options(&settings);
+        if options.force_new_cluster
             && let Some(pod) = &pod
             && !pod.may_force().await
         {
-            (extended.force_new_cluster, extended.forces_another_member) = (false, true);
+            (options.force_new_cluster, options.forces_another_member) = (false, true);
         }
         let mut default_quota = DefaultQuota::load(&settings);
-        extended.quota_bytes = default_quota.resolve(&settings);
-        let start = quorate_runtime::start_with(runtime_options(&settings), extended);
+        options.quota_bytes = default_quota.resolve(&settings);
+        let start = quorate_runtime::start(options);
         let (node, mut running) = match &pod {
             Some(pod) => pod.supervise(start).await??,
             None => start.await?,
@@ -238,7 +236,7 @@ impl Server {
         tokio::select! {
             // Even without a leader, the member can serve local reads and its status.
             _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * settings.election_timeout, ready) => {}
-            ended = running.ended() => {
+            ended = running.wait() => {
                 ended.inspect_err(|_| run.fail())?;
                 return Ok(Self { serving, mode: Mode::Removed, pod });
             }
@@ -367,7 +365,7 @@ impl Server {
         };
         tokio::select! {
             () = stop => info!("stopping"),
-            ended = running.ended() => {
+            ended = running.wait() => {
                 ended.inspect_err(|_| run.fail())?;
                 // The member was removed. The response to that request may not be sent yet.
                 self.serving.stop.send_replace(true);
@@ -382,7 +380,7 @@ impl Server {
         running.ask_to_stop();
         // The panic hook has already reported any panic.
         let _ = self.serving.task.await;
-        Ok(running.ended().await.inspect_err(|_| run.fail())?)
+        Ok(running.wait().await.inspect_err(|_| run.fail())?)
     }
 }
 

@@ -13,7 +13,7 @@ use quorate_core::{BootstrapRecord, BootstrapState, MemberIdentity};
 use tokio::runtime::Handle;
 use tracing::{info, warn};
 
-use crate::config::{ExtendedOptions, Options};
+use crate::config::Options;
 use crate::error::StartError;
 use crate::identity::Identity;
 use crate::mailbox::Mail;
@@ -31,7 +31,6 @@ pub(crate) use peers::Peers;
 pub(crate) struct StartContext<'a> {
     pub(crate) data_dir: &'a DataDir,
     pub(crate) options: &'a Options,
-    pub(crate) extended: &'a ExtendedOptions,
     pub(crate) identity: Arc<Identity>,
     pub(crate) inbox: &'a Arc<Inbox<Mail>>,
     pub(crate) metrics: &'a Metrics,
@@ -49,11 +48,11 @@ pub(crate) fn initialize_and_recover(
     decision: Decision,
     state: BootstrapState,
 ) -> Result<Option<(RecoveredState, Peers)>, StartError> {
-    let (data_dir, options, extended) = (context.data_dir, context.options, context.extended);
+    let (data_dir, options) = (context.data_dir, context.options);
     let mut peers = None;
-    if !state.born && extended.force_new_cluster {
+    if !state.born && options.force_new_cluster {
         // Beforehand, or a crash just after the initialization would make the flag look new.
-        data_dir.record_start(options, extended)?;
+        data_dir.record_start(options)?;
     }
     match decision {
         Decision::Resume | Decision::LeftoverForce => {}
@@ -69,7 +68,7 @@ pub(crate) fn initialize_and_recover(
         Decision::ForceRestored => force_new::force_restored(data_dir, context.configured_self()?)?,
         Decision::ForceAlone => {
             let enrollment = data_dir.enrollment(&context.identity)?;
-            force_new::force_alone(data_dir, enrollment, options, extended)?;
+            force_new::force_alone(data_dir, enrollment, options)?;
         }
         Decision::Force | Decision::ForceCopy | Decision::FinishForce => {
             let enrollment = data_dir.enrollment(&context.identity)?;
@@ -77,7 +76,7 @@ pub(crate) fn initialize_and_recover(
                 .configured_self()
                 .unwrap_or_else(|_| enrollment.me.clone());
             let is_copy = decision == Decision::ForceCopy;
-            force_new::force_new_cluster(data_dir, enrollment, me, is_copy, options, extended)?;
+            force_new::force_new_cluster(data_dir, enrollment, me, is_copy, options)?;
         }
         _ => unreachable!("{decision:?} starts no member"),
     }
@@ -91,7 +90,7 @@ pub(crate) fn initialize_and_recover(
         peers.set_format_max(format);
     }
     peers.listen_if_needed(&recovered.membership)?;
-    data_dir.record_start(options, extended)?;
+    data_dir.record_start(options)?;
     Ok(Some((recovered, peers)))
 }
 
@@ -100,7 +99,7 @@ fn predecessor(context: &StartContext<'_>, bootstrap: &BootstrapRecord) -> Optio
     if bootstrap.names(context.identity.disk) {
         info!("members of cluster {id:x} stop when they reach this member at its old peer URL");
     }
-    let is_named = context.extended.replaces_cluster == Some(id);
+    let is_named = context.options.replaces_cluster == Some(id);
     let former = Former::load(context.data_dir, bootstrap);
     let former = former.map(|it| (it.standing, it.members));
     Some(Predecessor::new(id, is_named, former))

@@ -48,14 +48,10 @@ impl Peers {
         let options = context.options;
         let (listen, tls) = (options.peer_listen.clone(), options.peer_tls.clone());
         let token = options.token.clone();
-        let format_max = context
-            .extended
-            .cluster_format
-            .unwrap_or(ClusterFormat::MAX);
         Self {
             options: TransportOptions {
-                format_max: format_max.clamp(ClusterFormat::V1, ClusterFormat::MAX),
-                tls_options: context.extended.peer_tls.clone(),
+                format_max: (options.cluster_format).clamp(ClusterFormat::V1, ClusterFormat::MAX),
+                tls_options: options.peer_tls_options.clone(),
                 ..TransportOptions::new(listen, tls, token, me)
             },
             identity: Arc::clone(&context.identity),

@@ -32,7 +32,7 @@ use tracing::{error, info, warn};
 
 use crate::cluster::Peers;
 use crate::config::Options;
-use crate::error::{Fatal, StopError};
+use crate::error::StopError;
 use crate::mailbox::watcher::{Notice, WatchEnd};
 use crate::mailbox::{Mail, Shared};
 use crate::metrics::gauge;
@@ -147,7 +147,7 @@ impl Driver {
             workers,
             checkpoint: None,
             displaced_bytes: 0,
-            checkpoint_warning_interval: options.checkpoint_patience,
+            checkpoint_warning_interval: options.checkpoint_warning_interval,
             round_max: options.core.heartbeat_interval / 2,
             has_outputs: true,
             stop: None,
@@ -239,7 +239,7 @@ impl Driver {
         .min()
     }
 
-    fn handle_mail(&mut self, now: Instant, mail: Mail) -> Result<(), Fatal> {
+    fn handle_mail(&mut self, now: Instant, mail: Mail) -> Result<(), StopError> {
         let options = RequestOptions {
             failover: mail.failover(),
             deadline: mail.deadline().map(|it| self.clock.instant(it)),
@@ -649,7 +649,7 @@ impl Driver {
         }
     }
 
-    fn is_shutdown_complete(&self, now: Instant) -> Result<bool, Fatal> {
+    fn is_shutdown_complete(&self, now: Instant) -> Result<bool, StopError> {
         let Some(since) = self.stop else {
             return Ok(false);
         };
@@ -659,7 +659,7 @@ impl Driver {
         } else if now.since(since) < STOP_TIMEOUT {
             Ok(false)
         } else {
-            Err(Fatal::Stuck { seconds })
+            Err(StopError::Stuck { seconds })
         }
     }
 }

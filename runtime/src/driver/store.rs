@@ -9,20 +9,18 @@ use quorate_core::{Policy, RequestError};
 use tracing::warn;
 
 use super::Driver;
-use crate::config::{ExtendedOptions, Options};
+use crate::config::Options;
 use crate::metrics::gauge;
 
 pub(super) const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(crate) fn policy(options: &Options, extended: &ExtendedOptions) -> Policy {
+pub(crate) fn policy(options: &Options) -> Policy {
     let mut policy = Policy::production(&options.core, options.reserve_bytes);
-    policy.quota_bytes = extended.quota_bytes;
-    policy.auto_compaction = extended.auto_compaction;
-    policy.reserve_first_indexes = extended.reserve_first_indexes;
-    policy.steps_aside = extended.steps_aside;
-    policy.scales_checkpoints = extended.scales_checkpoints;
-    policy.leader_priority = extended.leader_priority;
-    policy.memory = extended.memory;
+    policy.quota_bytes = options.quota_bytes;
+    policy.auto_compaction = options.auto_compaction;
+    policy.scales_checkpoints = options.scales_checkpoints;
+    policy.leader_priority = options.leader_priority;
+    policy.memory = options.memory;
     policy
 }
 

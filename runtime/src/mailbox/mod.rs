@@ -26,7 +26,7 @@ use quorate_storage::replaced::Successor;
 use quorate_storage::snapshot::SnapshotSource;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::error::Fatal;
+use crate::error::StopError;
 use crate::metrics::Metrics;
 use crate::status::diagnostics::Diagnostics;
 use crate::status::view::View;
@@ -133,7 +133,7 @@ pub(crate) enum Mail {
     },
     Input(Input),
     Inspect(Inspection),
-    Fatal(Fatal),
+    Fatal(StopError),
     Shutdown,
 }
 

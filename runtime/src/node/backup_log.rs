@@ -34,7 +34,7 @@ pub struct LogPage {
 
 impl Node {
     /// Makes this member retain the entries that it applies during the next 24 hours, within
-    /// [`backup_log_bytes`](crate::ExtendedOptions::backup_log_bytes).
+    /// [`backup_log_bytes`](crate::Options::backup_log_bytes).
     ///
     /// # Errors
     /// The request cannot be stored.

@@ -54,30 +54,14 @@ impl Node {
     /// # Errors
     /// See [`V3Error`]. After `Dropped` or `ResultLost`, a write may have been applied.
     pub async fn v3(&self, call: Call, admitted: Option<Index>) -> Result<V3Response, V3Error> {
-        let reader = || (Owner::Client(None), |_| Some(()));
-        self.v3_for(reader, call, admitted).await
+        let reader = || (Owner::Client(None), |_| async { Some(()) });
+        Ok(self.v3_reserving(reader, call, admitted).await?.0)
     }
 
     /// Like [`Node::v3`]. Large reads share the blocking threads fairly between owners (users or
     /// connections). `reader` is called only for such a read. It returns the owner, and a function
-    /// that reserves the memory for the evaluation or returns `None` to refuse it.
-    ///
-    /// # Errors
-    /// As [`Node::v3`].
-    pub async fn v3_for<R: FnOnce(usize) -> Option<C> + Send + 'static, C: Send + 'static>(
-        &self,
-        reader: impl FnOnce() -> (Owner, R),
-        call: Call,
-        admitted: Option<Index>,
-    ) -> Result<V3Response, V3Error> {
-        let reader = || {
-            let (owner, reserve) = reader();
-            (owner, |bytes| async move { reserve(bytes) })
-        };
-        Ok(self.v3_reserving(reader, call, admitted).await?.0)
-    }
-
-    /// Like [`Node::v3_for`], but the reservation may wait, and is returned with the response.
+    /// that reserves the memory for the evaluation or returns `None` to refuse it. The reservation
+    /// may wait, and is returned with the response.
     ///
     /// # Errors
     /// As [`Node::v3`].

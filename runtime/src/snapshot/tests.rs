@@ -57,7 +57,8 @@ impl Sender {
 
     fn with_values(keys: u64, value_bytes: usize) -> Self {
         let scratch = Scratch::new();
-        let data_dir = DataDir::open(&Options::new(scratch.path()), Os::disk()).expect("made");
+        let data_dir =
+            DataDir::open(&Options::new(scratch.path()), Os::disk(), true).expect("made");
         let mut store = Store::new();
         let settings = Settings {
             slice_bytes: 20_000,
@@ -132,7 +133,8 @@ impl Receiver {
     fn new() -> Self {
         let scratch = Scratch::new();
         let space = DiskSpace::default();
-        let data_dir = DataDir::open(&Options::new(scratch.path()), space.disk()).expect("made");
+        let data_dir =
+            DataDir::open(&Options::new(scratch.path()), space.disk(), true).expect("made");
         let inbox = Arc::new(Inbox::new(100));
         let (incoming, server) = start(&data_dir, &inbox);
         Self {

@@ -59,15 +59,19 @@ enum DirectoryContents {
 }
 
 impl DataDir {
-    /// Opens and locks the directory, formatting it if needed. The WAL and the tables are not
-    /// checked here. A refusal changes nothing, except that it may create the lock file in a
-    /// quorate directory.
-    pub(crate) fn open(options: &Options, disk: Disk) -> Result<Self, StartError> {
+    /// Opens and locks the directory, and formats a new one if `may_format`. The WAL and the
+    /// tables are not checked here. A refusal changes nothing, except that it may create the lock
+    /// file in a quorate directory.
+    pub(crate) fn open(
+        options: &Options,
+        disk: Disk,
+        may_format: bool,
+    ) -> Result<Self, StartError> {
         let path = &options.data_dir;
         // Check before creating the lock file: the directory may belong to another program.
         match classify(path)? {
             DirectoryContents::Formatted => {}
-            _ if options.format => create_directory(path)?,
+            _ if may_format => create_directory(path)?,
             DirectoryContents::Unformatted | DirectoryContents::PartlyFormatted => {
                 return Err(StartError::Unformatted { path: path.clone() });
             }
@@ -219,14 +223,14 @@ impl Deref for DataDir {
     }
 }
 
-/// Returns the data directory's unique disk ID. An empty directory is formatted first, if `options`
-/// allow that.
+/// Returns the data directory's unique disk ID. An empty directory is formatted first, unless
+/// [`Options::join`] is set.
 ///
 /// # Errors
 ///
 /// The directory cannot be used.
 pub fn disk_id(options: &Options) -> Result<DiskId, StartError> {
-    let data_dir = DataDir::open(options, Os::disk())?;
+    let data_dir = DataDir::open(options, Os::disk(), !options.join)?;
     let (identity, _) = data_dir.identity()?;
     Ok(identity.disk)
 }

@@ -27,7 +27,7 @@ use super::enrollment::Enrollment;
 use super::former::Former;
 use super::local_state::last_write;
 use super::recovery::{RecoveredState, recover};
-use crate::config::{ExtendedOptions, Options};
+use crate::config::Options;
 use crate::error::StartError;
 use crate::identity::Identity;
 use crate::origin::{Origin, forced_token};
@@ -58,7 +58,6 @@ pub(crate) fn force_new_cluster(
     me: MemberIdentity,
     is_copy: bool,
     options: &Options,
-    extended: &ExtendedOptions,
 ) -> Result<(), StartError> {
     let is_going_back = replaced::read::<Identity>(data_dir)?.is_some();
     let unseen = if is_going_back {
@@ -67,7 +66,7 @@ pub(crate) fn force_new_cluster(
     } else {
         last_write(data_dir.path())..SystemTime::now()
     };
-    let bump = extended.bump_revision;
+    let bump = options.bump_revision;
     let mut state = recover(data_dir, enrollment, options)?;
     // An interrupted change finishes with its stored record.
     if !data_dir.has(FORCE_NEW)? {
@@ -80,7 +79,7 @@ pub(crate) fn force_new_cluster(
         let opening = &mut state.opening;
         opening.store.replay_log(&opening.entries);
         let origin = Origin {
-            cluster: (extended.replaces_cluster).unwrap_or_else(|| opening.birth.cluster_id()),
+            cluster: (options.replaces_cluster).unwrap_or_else(|| opening.birth.cluster_id()),
             index: opening.store.revision().0,
         };
         let record = BootstrapRecord::new(forced_token(Some(origin)), vec![me]);
@@ -116,7 +115,6 @@ pub(crate) fn force_alone(
     data_dir: &DataDir,
     enrollment: Enrollment,
     options: &Options,
-    extended: &ExtendedOptions,
 ) -> Result<(), StartError> {
     let last_write = last_write(data_dir.path());
     let state = recover(data_dir, enrollment.clone(), options)?;
@@ -128,7 +126,7 @@ pub(crate) fn force_alone(
     advance(
         &mut state,
         last_write..SystemTime::now(),
-        extended.bump_revision,
+        options.bump_revision,
     );
     checkpoint(data_dir, state).map(drop)
 }

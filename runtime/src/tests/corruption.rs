@@ -191,7 +191,7 @@ async fn a_corrupt_overwritten_value_costs_only_the_history_before_the_start() {
     for round in 0..3 {
         let (node, running) = open(scratch.path()).await;
         assert_eq!(contents(&node).await, expected);
-        let watch = node.watch(all_keys(), Some(V2Index(41))).await;
+        let watch = node.watch(all_keys(), Some(V2Index(43))).await;
         assert!(watch.is_err(), "the lost events are not served");
         if round == 1 {
             // This closes the slice.
@@ -284,7 +284,7 @@ async fn a_denied_read_of_the_log_is_not_corruption() {
         ..Limits::default()
     };
     let disk = Disk::new(space.clone(), limits);
-    let started = start_in(options(scratch.path()), ExtendedOptions::default(), disk).await;
+    let started = start_in(options(scratch.path()), disk).await;
     let (node, running) = started.expect("the member starts");
     let counter = |name: &str| -> u64 {
         let metrics = node.metrics().encode();

@@ -34,7 +34,7 @@ async fn empty_directories_are_formatted_only_if_the_options_allow_it() {
             fs::create_dir(directory.join("lost+found")).expect("made");
         }
         let mut existing = options(&directory);
-        existing.format = false;
+        existing.join = true;
         let error = open_with(existing.clone(), DiskSpace::default()).await;
         assert!(
             matches!(error, Err(StartError::Unformatted { .. })),

@@ -94,7 +94,8 @@ async fn a_watch_sees_every_event_once_however_slowly_it_reads() {
         let text = notice.rendered(|event| event.path.to_vec().into());
         assert_eq!(&text[..], &notice.event.path[..]);
     }
-    assert_eq!(next_event(&mut once).await.id.index(), V2Index(2));
+    // The first write gets index 3, and the second is the first below `/d1`.
+    assert_eq!(next_event(&mut once).await.id.index(), V2Index(4));
     drop(once);
 
     running.stop().await.expect("a clean shutdown");
@@ -156,14 +157,14 @@ async fn the_view_and_the_metrics_name_the_leader() {
     let status = node.view().await.expect("the member runs").status;
     assert_eq!(status.leader, Some(node.id()));
     assert_eq!(status.id, node.id());
-    assert_eq!(status.revision, V2Index(3));
+    assert_eq!(status.revision, V2Index(5));
     assert_ne!(node.cluster_id(), 0);
     assert_eq!(node.birth().founders[0].name, "default");
     let text = node.metrics().encode();
     for line in [
         "etcd_server_has_leader 1",
         "etcd_server_is_leader 1",
-        "quorate_v2_index 3",
+        "quorate_v2_index 5",
     ] {
         assert!(
             text.lines().any(|found| found == line),
@@ -176,12 +177,9 @@ async fn the_view_and_the_metrics_name_the_leader() {
 async fn many_watchers_get_every_event_in_order_from_a_driver_task() {
     const WRITES: u64 = 200;
     let scratch = Scratch::new();
-    let extended = ExtendedOptions {
-        drive_on_runtime: true,
-        ..ExtendedOptions::default()
-    };
-    let disk = DiskSpace::default().disk();
-    let started = start_in(options(scratch.path()), extended, disk).await;
+    let mut options = options(scratch.path());
+    options.drive_on_runtime = true;
+    let started = start_in(options, DiskSpace::default().disk()).await;
     let (node, running) = started.expect("the member starts");
     write(&node, "/a", "first").await;
     let mut readers = tokio::task::JoinSet::new();

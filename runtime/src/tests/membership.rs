@@ -13,7 +13,6 @@ use quorate_storage::files::Directory;
 
 struct Host {
     options: Options,
-    extended: ExtendedOptions,
     member: Option<(Node, Running)>,
     scratch: Scratch,
 }
@@ -23,7 +22,6 @@ impl Host {
         let scratch = Scratch::new();
         let mut host = Self {
             options: options(scratch.path()),
-            extended: ExtendedOptions::default(),
             member: None,
             scratch,
         };
@@ -55,7 +53,7 @@ impl Host {
 
     async fn try_start(&mut self) -> Result<(), StartError> {
         let started = eventually("a free port", async || {
-            match crate::start_with(self.options.clone(), self.extended.clone()).await {
+            match crate::start(self.options.clone()).await {
                 // A member stopped during bootstrap may still hold its directory or socket.
                 Err(StartError::InUse { .. } | StartError::Listen { .. }) => None,
                 started => Some(started),
@@ -82,8 +80,7 @@ impl Host {
         .await;
         host.options.cluster.insert("any".to_owned(), self.urls());
         host.options.token = "ignored".to_owned();
-        host.options.format = false;
-        host.extended.join = true;
+        host.options.join = true;
         host.start().await;
         assert_eq!(host.node().id(), id);
         let votes = async || (!host.node().membership().is_learner(id)).then_some(());
@@ -102,7 +99,7 @@ impl Host {
 
     async fn expect_stop_after_removal(&mut self) {
         let (node, mut running) = self.member.take().expect("the member was running");
-        assert_eq!(timeout(TIMEOUT, running.ended()).await, Ok(Ok(())));
+        assert_eq!(timeout(TIMEOUT, running.wait()).await, Ok(Ok(())));
         assert!(node.is_removed());
     }
 
@@ -267,14 +264,14 @@ async fn leadership_moves_to_the_named_member() {
 async fn a_force_flag_left_in_place_does_not_split_the_regrown_cluster() {
     let mut a = Host::first("a").await;
     a.kill().await;
-    a.extended.force_new_cluster = true;
+    a.options.force_new_cluster = true;
     a.start().await;
     let b = a.add(Host::new("b")).await;
     let regrown = b.node().cluster_id();
     // A start without the flag makes it effective again.
     for (is_set, stays) in [(true, true), (false, true), (true, false)] {
         a.kill().await;
-        a.extended.force_new_cluster = is_set;
+        a.options.force_new_cluster = is_set;
         a.start().await;
         assert_eq!(a.node().cluster_id() == regrown, stays);
         a.wait_for_key("/first").await;
@@ -286,8 +283,8 @@ async fn a_replaced_member_reports_its_successor() {
     let mut a = Host::first("a").await;
     let mut b = a.add(Host::new("b")).await;
     a.kill().await;
-    a.extended.force_new_cluster = true;
-    a.extended.replaces_cluster = Some(b.node().cluster_id());
+    a.options.force_new_cluster = true;
+    a.options.replaces_cluster = Some(b.node().cluster_id());
     a.start().await;
     let (_node, mut running) = b.member.take().expect("the member was running");
     let ended = timeout(TIMEOUT, running.wait()).await;
@@ -307,10 +304,10 @@ async fn an_interrupted_force_is_finished_by_the_next_start() {
     // A directory in the way fails the last write, after the tables and the WAL have changed.
     let obstacle = a.scratch.path().join("birth.new");
     fs::create_dir(&obstacle).expect("made");
-    a.extended.force_new_cluster = true;
+    a.options.force_new_cluster = true;
     a.try_start().await.expect_err("it cannot write");
     fs::remove_dir(&obstacle).expect("removed");
-    a.extended.force_new_cluster = false;
+    a.options.force_new_cluster = false;
     a.start().await;
     assert_ne!(a.node().birth(), &old);
     a.wait_for_key("/first").await;
@@ -321,7 +318,7 @@ async fn directories_keep_their_format_until_every_member_offers_a_higher_one() 
     let [mut a, mut b] = ["a", "b"].map(Host::new);
     a.options.cluster.extend(b.options.cluster.clone());
     b.options.cluster = a.options.cluster.clone();
-    b.extended.cluster_format = Some(ClusterFormat::V1);
+    b.options.cluster_format = ClusterFormat::V1;
     tokio::join!(a.start(), b.start());
     for host in [&a, &b] {
         host.write("/old").await;
@@ -337,7 +334,7 @@ async fn directories_keep_their_format_until_every_member_offers_a_higher_one() 
         (Some(1), 5, 7),
     ] {
         b.kill().await;
-        b.extended.cluster_format = limit.map(ClusterFormat);
+        b.options.cluster_format = limit.map_or(ClusterFormat::MAX, ClusterFormat);
         b.start().await;
         for host in [&a, &b] {
             let is_active = || host.node().membership().format() == ClusterFormat(active);

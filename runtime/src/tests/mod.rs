@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use crate::lifecycle::{Running, start_in};
 use crate::mailbox::watcher::{WatchItem, Watcher};
 use crate::node::Node;
-use crate::{ExtendedOptions, Options, StartError};
+use crate::{Options, StartError};
 use quorate_storage::testing::{self, DiskSpace, Scratch};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,6 +33,9 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 fn options(directory: &FilePath) -> Options {
     Options {
         reserve_bytes: 1 << 16,
+        // The sizes must not depend on the machine.
+        memory: None,
+        scales_checkpoints: false,
         wal: WalLimits {
             segment_bytes: 1 << 15,
             ready_segments: 1,
@@ -70,7 +73,7 @@ async fn try_open(directory: &FilePath) -> Result<(Node, Running), StartError> {
 }
 
 async fn open_with(options: Options, space: DiskSpace) -> Result<(Node, Running), StartError> {
-    let (node, running) = start_in(options, ExtendedOptions::default(), space.disk()).await?;
+    let (node, running) = start_in(options, space.disk()).await?;
     loop {
         match get(&node, "/").await {
             Ok(_) => return Ok((node, running)),

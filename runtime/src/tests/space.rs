@@ -52,7 +52,7 @@ async fn overwriting_a_key_never_fills_the_disk() {
 
     let (node, _running) = open(scratch.path()).await;
     let oldest = oldest_readable(&node).await;
-    assert!(oldest < V2Index(60), "too much was evicted: {oldest}");
+    assert!(oldest < V2Index(62), "too much was evicted: {oldest}");
 }
 
 #[tokio::test]

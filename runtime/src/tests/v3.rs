@@ -183,15 +183,12 @@ async fn a_large_read_waits_beyond_the_request_timeout_and_drops_an_outdated_sna
     let directory = Scratch::new();
     let options = Options {
         request_timeout: Duration::from_secs(3),
+        // At its smallest, the plan lets reads keep 8 MiB.
+        memory: Some(MemoryLimit::new(0, 0)),
         ..Options::new(directory.path())
     };
     let longer = options.request_timeout + Duration::from_secs(1);
-    // At its smallest, the plan lets reads keep 8 MiB.
-    let extended = ExtendedOptions {
-        memory: Some(MemoryLimit::new(0, 0)),
-        ..ExtendedOptions::default()
-    };
-    let started = start_in(options, extended, DiskSpace::default().disk()).await;
+    let started = start_in(options, DiskSpace::default().disk()).await;
     let (node, _running) = started.expect("the member starts");
     eventually("v3", async || node.v3_ready().await.ok()).await;
     for number in 0..1_100 {

@@ -12,11 +12,9 @@ async fn start_with_log_in(
     data_dir: &FilePath,
     wal_dir: &FilePath,
 ) -> Result<(Node, Running), StartError> {
-    let extended = ExtendedOptions {
-        wal_dir: Some(wal_dir.to_owned()),
-        ..ExtendedOptions::default()
-    };
-    crate::start_with(options(data_dir), extended).await
+    let mut options = options(data_dir);
+    options.wal_dir = Some(wal_dir.to_owned());
+    crate::start(options).await
 }
 
 /// A stopped member whose log is in its data directory, and whose tables lack the last writes.

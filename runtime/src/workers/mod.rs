@@ -13,7 +13,7 @@ use quorate_storage::shared::{CheckpointMail, Links, LogMail, Report};
 use quorate_storage::snapshot::SharedLookup;
 use quorate_storage::workers::{Checkpointer, WalWriter};
 
-use crate::error::Fatal;
+use crate::error::StopError;
 use crate::mailbox::Mail;
 use crate::mailbox::inbox::Inbox;
 use crate::util::background;
@@ -86,12 +86,12 @@ pub(crate) fn lookup(driver: &Arc<Inbox<Mail>>) -> Arc<SharedLookup> {
     })
 }
 
-pub(crate) fn run_log(writer: &mut WalWriter, inbox: &Inbox<LogMail>) -> Result<(), Fatal> {
+pub(crate) fn run_log(writer: &mut WalWriter, inbox: &Inbox<LogMail>) -> Result<(), StopError> {
     writer.start();
     let (clock, mut batch) = (Clock::start(), Vec::new());
     while inbox.receive(&mut batch, Some(Instant::now() + writer.check_interval())) {
         let written = writer.step(&mut batch);
-        written.map_err(|what| Fatal::Log(format!("cannot write the WAL: {what}")))?;
+        written.map_err(|what| StopError::Storage(format!("cannot write the WAL: {what}")))?;
         writer.verify(clock.now());
     }
     Ok(())

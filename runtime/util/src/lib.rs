@@ -10,6 +10,7 @@ pub mod dates;
 mod dns_cache;
 pub mod files;
 mod log_throttle;
+pub mod memory;
 pub mod random;
 pub mod sync;
 pub mod task;

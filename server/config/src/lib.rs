@@ -30,7 +30,7 @@ mod history_age;
 mod jwt_key;
 pub mod logging;
 mod logs;
-pub mod memory;
+mod memory;
 mod otel;
 mod proxy;
 pub mod review;

@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::Path;
 
+use quorate_util::memory;
+
 use super::flags::{Flags, Setting};
 use super::warnings::Warnings;
-use super::{UsageError, command_line, file, memory, spelling, table};
+use super::{UsageError, command_line, file, spelling, table};
 
 /// What quorate would make of etcd's settings.
 #[derive(Debug, Default)]
@@ -66,5 +68,5 @@ impl Review {
 pub fn memory_for(live_bytes: u64) -> Option<u64> {
     // From 512 MiB to 32 GiB, where the quota has reached its highest default.
     let mut sizes = (29..=35).map(|exponent| 1 << exponent);
-    sizes.find(|&it| memory::quota_within(it, memory::default_bytes(Some(it))) >= live_bytes)
+    sizes.find(|&it| memory::quota_within(it, memory::default_client_bytes(Some(it))) >= live_bytes)
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_core::membership::ClusterFormat;
 use quorate_core::store::{self, backup::INDEX_MAX};
 use quorate_runtime::PeerTlsOptions;
+use quorate_util::memory::default_quota;
 use rustls::SupportedProtocolVersion;
 
 use super::access::{Hosts, Origins};
@@ -312,7 +313,7 @@ impl Settings {
             etcd_data: EtcdData::new(flags)?,
             handles_sighup: true,
             quota_bytes: match quota {
-                Some(0) => Some(memory::default_quota(client_memory_bytes as u64)),
+                Some(0) => Some(default_quota(client_memory_bytes as u64)),
                 quota => quota,
             },
             has_default_quota: quota == Some(0),

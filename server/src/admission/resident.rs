@@ -6,9 +6,9 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use quorate_runtime::Node;
+use quorate_util::memory::memory_limit;
 
 use super::lock;
-use crate::config::memory::memory_limit;
 
 /// A member's memory for its log, history and snapshots, besides what grows with its data.
 const WORKING_BYTES: u64 = 1 << 30;

@@ -216,14 +216,16 @@ impl Directory {
         records: impl Iterator<Item = Result<Record, String>>,
         live_bytes_max: u64,
     ) -> Result<Converted, Box<dyn Error>> {
-        let mut restore = RestoreOptions::default();
         // etcd's history is not kept, so start the new history one index later. A watch that has
         // seen every revision of etcd can then resume, while one that needs an earlier revision is
         // told that it is compacted.
         let index = converted.copy.v2_index;
-        (restore.index, restore.new_index) = (index, index.saturating_add(1));
-        restore.token = Some(format!("etcd-{:x}", converted.copy.cluster_id));
-        restore.cluster = Some(self.cluster(&converted)?);
+        let restore = RestoreOptions {
+            index,
+            new_index: index.saturating_add(1),
+            token: Some(format!("etcd-{:x}", converted.copy.cluster_id)),
+            cluster: Some(self.cluster(&converted)?),
+        };
 
         let staging = self.path.join(STAGING);
         remove(&staging)?;
@@ -239,7 +241,7 @@ impl Directory {
             }
             Ok(record)
         });
-        quorate_runtime::restore_with(&staging, restore, records, || {
+        quorate_runtime::restore(&staging, restore, records, || {
             converted.copy.hash = hex(digest.borrow().clone().finish().as_ref());
             converted.copy.live_bytes = live_bytes.get();
             converted.copy.checksum()

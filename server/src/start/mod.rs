@@ -22,7 +22,7 @@ use crate::etcd_swap::{self, Found};
 pub(crate) use loopback::record_loopback;
 pub(crate) use other_data::note_data_dir;
 pub(crate) use permit::use_up_permit;
-pub(crate) use runtime_options::{extended_options, runtime_options};
+pub(crate) use runtime_options::runtime_options;
 
 /// What is known before a start.
 pub(crate) struct Plan {
@@ -54,8 +54,7 @@ impl Plan {
         if let Some(converted) = etcd.data_dir() {
             settings.data_dir = converted;
         }
-        let mut inspection =
-            Inspection::new(runtime_options(&settings), extended_options(&settings));
+        let mut inspection = Inspection::new(runtime_options(&settings));
         let (facts, cluster) = (&mut inspection.facts, &settings.cluster);
         facts.flags.is_proxy = settings.proxy.is_wanted;
         facts.flags.may_become_proxy = cluster.falls_back_to_proxy();

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf, absolute};
 
 use quorate_core::start::{OtherData, OtherKind, Permit};
-use quorate_runtime::{ExtendedOptions, Inspection, Options, is_replaced, log_owners, member_in};
+use quorate_runtime::{Inspection, Options, is_replaced, log_owners, member_in};
 use quorate_util::files;
 use tracing::debug;
 
@@ -120,7 +120,7 @@ fn replaced_neighbor(settings: &Settings, own: &Path) -> Option<PathBuf> {
 /// A directory that is still where it last ran was never the data directory, as when a test makes a
 /// new one for each cluster.
 fn may_have_moved(path: &Path) -> bool {
-    let inspection = Inspection::new(Options::new(path), ExtendedOptions::default());
+    let inspection = Inspection::new(Options::new(path));
     Path::new(&inspection.facts.directory.last_start.path) != resolved(path)
 }
 

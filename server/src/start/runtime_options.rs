@@ -5,12 +5,11 @@ use std::time::Duration;
 use quorate_core::Config;
 use quorate_core::replica::MemoryLimit;
 use quorate_core::wal::WalLimits;
+use quorate_runtime::Options;
 
 use crate::config::Settings;
-use crate::config::memory::memory_limit;
-use crate::history_size;
 
-pub(crate) fn runtime_options(settings: &Settings) -> quorate_runtime::Options {
+pub(crate) fn runtime_options(settings: &Settings) -> Options {
     let core = Config {
         heartbeat_interval: settings.heartbeat_interval,
         election_timeout: settings.election_timeout,
@@ -21,56 +20,70 @@ pub(crate) fn runtime_options(settings: &Settings) -> quorate_runtime::Options {
         watches_max: usize::MAX,
         ..Config::default()
     };
-    let base = quorate_runtime::Options::new(&settings.data_dir);
+    let base = Options::new(&settings.data_dir);
+    let memory = base.memory.map(|machine| {
+        let mut limit = MemoryLimit::new(machine.total_bytes, settings.client_memory_bytes as u64);
+        // A program may have changed the option without the flag.
+        limit.has_fixed_log =
+            settings.has_fixed_log || settings.log_bytes_max != base.core.log_bytes_max;
+        limit
+    });
     let listen = settings.cluster.listen.iter();
-    quorate_runtime::Options {
+    Options {
+        wal_dir: settings.wal_dir.clone(),
         name: settings.cluster.listed_as.clone(),
         token: settings.cluster.token.clone(),
         cluster: settings.cluster.members.clone(),
+        join: !settings.cluster.may_format,
+        permit: super::permit::find(settings),
+        cluster_format: settings.cluster_format,
+        leader_priority: settings.leader_priority,
         peer_listen: listen.flat_map(|one| one.addresses.clone()).collect(),
         peer_tls: settings.cluster.tls.clone(),
-        // As a disk is formatted: whether an empty data directory may be initialized.
-        format: settings.cluster.may_format,
-        // etcd's request timeout.
-        request_timeout: Duration::from_secs(5) + 2 * settings.election_timeout,
+        peer_tls_options: settings.peer_tls.clone(),
+        force_new_cluster: settings.force_new_cluster,
+        forces_another_member: settings.forces_another_member,
+        replaces_cluster: settings.replaces_cluster,
+        bump_revision: settings.bump_revision,
+        quota_bytes: settings.quota_bytes,
+        memory,
+        auto_compaction: settings.v3.auto_compaction,
         core,
+        scales_checkpoints: settings.scales_checkpoints,
         wal: WalLimits {
             segment_bytes: settings.segment_bytes.next_multiple_of(8),
             ..base.wal
         },
         reserve_bytes: settings.reserve_bytes,
+        backup_log_bytes: settings.backup_log_bytes,
+        // An operator who sizes the history wants all of it on each member.
+        snapshot_history_bytes: match settings.history_bytes {
+            Some(_) => u64::MAX,
+            None => base.snapshot_history_bytes,
+        },
+        // etcd's request timeout.
+        request_timeout: Duration::from_secs(5) + 2 * settings.election_timeout,
+        drive_on_peer_thread: settings.worker_threads == 1,
         ..base
     }
 }
 
-pub(crate) fn extended_options(settings: &Settings) -> quorate_runtime::ExtendedOptions {
-    let mut extended = quorate_runtime::ExtendedOptions::default();
-    extended.join = !settings.cluster.may_format;
-    extended.permit = super::permit::find(settings);
-    extended.force_new_cluster = settings.force_new_cluster;
-    extended.forces_another_member = settings.forces_another_member;
-    extended.replaces_cluster = settings.replaces_cluster;
-    extended.bump_revision = settings.bump_revision;
-    extended.cluster_format = Some(settings.cluster_format);
-    extended.peer_tls = settings.peer_tls.clone();
-    extended.auto_compaction = settings.v3.auto_compaction;
-    extended.reserve_first_indexes = true;
-    // A member that cannot keep up refuses requests, so that its clients try another.
-    extended.steps_aside = true;
-    extended.scales_checkpoints = settings.scales_checkpoints;
-    extended.memory = memory_limit().map(|bytes| {
-        let mut limit = MemoryLimit::new(bytes, settings.client_memory_bytes as u64);
-        // A program may have changed the option without the flag.
-        limit.has_fixed_log =
-            settings.has_fixed_log || settings.log_bytes_max != Config::default().log_bytes_max;
-        limit
-    });
-    extended.wal_dir.clone_from(&settings.wal_dir);
-    extended.leader_priority = settings.leader_priority;
-    extended.backup_log_bytes = Some(settings.backup_log_bytes);
-    if settings.history_bytes.is_none() {
-        extended.snapshot_history_bytes = Some(history_size::SNAPSHOT_BYTES_MAX);
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Invocation, parse};
+
+    #[test]
+    fn an_embedded_member_has_the_defaults_of_the_server() {
+        let Ok(Invocation::Serve(options)) = parse([], []) else {
+            panic!("a server needs no flag");
+        };
+        let server = runtime_options(&Settings::from(&*options));
+        let mut embedded = Options::new(&server.data_dir);
+        // An embedded member opens no port unless it is given one.
+        embedded.peer_listen.clone_from(&server.peer_listen);
+        // It has no budget for clients, so it limits the number of watches.
+        embedded.core.watches_max = usize::MAX;
+        assert_eq!(embedded, server);
     }
-    extended.drive_on_peer_thread = settings.worker_threads == 1;
-    extended
 }

@@ -19,7 +19,7 @@ pub(super) struct Volume {
 impl Volume {
     pub(super) fn new(mut options: quorate_runtime::Options) -> Self {
         // Allow `inspect` to format a missing data directory, which gives it a disk ID.
-        options.format = true;
+        options.join = false;
         // Collecting the components drops a trailing slash.
         let removed = options.data_dir.components().collect::<PathBuf>();
         let mut removed = removed.into_os_string();

@@ -10,12 +10,12 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quorate_storage::metrics;
+use quorate_util::memory::memory_limit;
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
 use super::scrape::Scraper;
-use crate::config::memory::memory_limit;
 
 /// The process metrics.
 #[derive(Debug)]

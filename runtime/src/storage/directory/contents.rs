@@ -11,7 +11,7 @@ use tracing::warn;
 
 use super::state::{DirectoryState, is_formatted};
 use super::{FORCE_NEW, classify, last_start, layout, offline, wal_dir};
-use crate::config::{ExtendedOptions, Options};
+use crate::config::Options;
 use crate::error::StartError;
 use crate::identity::Identity;
 use crate::origin::Origin;
@@ -28,19 +28,19 @@ pub(crate) struct Contents {
 }
 
 impl Contents {
-    pub(crate) fn read(options: &Options, extended: &ExtendedOptions) -> Self {
+    pub(crate) fn read(options: &Options) -> Self {
         let (mut contents, path) = (Self::default(), &options.data_dir);
         contents.facts.path = absolute(path)
             .as_ref()
             .unwrap_or(path)
             .display()
             .to_string();
-        contents.obstacle = contents.fill(options, extended).err();
+        contents.obstacle = contents.fill(options).err();
         contents.facts.obstacle = contents.obstacle.as_ref().map(ToString::to_string);
         contents
     }
 
-    fn fill(&mut self, options: &Options, extended: &ExtendedOptions) -> Result<(), StartError> {
+    fn fill(&mut self, options: &Options) -> Result<(), StartError> {
         let (path, facts) = (&options.data_dir, &mut self.facts);
         classify(path)?;
         // A member's corrupt files must not count as an empty directory.
@@ -54,8 +54,8 @@ impl Contents {
         let enrollment = self.enrollment.insert(enrollment(path)?);
         facts.cluster_id = enrollment.bootstrap.cluster_id();
         facts.origin = Origin::of_token(&enrollment.bootstrap.token).map(|it| it.cluster);
-        facts.last_start = last_start::compare(&files, enrollment, options, extended)?;
-        self.log = wal_dir::find_log(path, extended.wal_dir.as_deref(), enrollment.me.disk)?;
+        facts.last_start = last_start::compare(&files, enrollment, options)?;
+        self.log = wal_dir::find_log(path, options.wal_dir.as_deref(), enrollment.me.disk)?;
         Ok(())
     }
 

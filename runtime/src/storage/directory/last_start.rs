@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::{DataDir, layout};
-use crate::config::{ExtendedOptions, Options};
+use crate::config::Options;
 use crate::error::StartError;
 use crate::identity::Identity;
 use crate::storage::enrollment::Enrollment;
@@ -37,7 +37,7 @@ struct Record {
 }
 
 impl Record {
-    fn new(options: &Options, extended: &ExtendedOptions) -> Result<Self, StartError> {
+    fn new(options: &Options) -> Result<Self, StartError> {
         let failed = |error| StartError::io("stat", &options.data_dir, error);
         let path = options.data_dir.canonicalize().map_err(failed)?;
         let metadata = fs::metadata(&path).map_err(failed)?;
@@ -49,25 +49,21 @@ impl Record {
             created: (metadata.created().ok()).and_then(|it| it.duration_since(UNIX_EPOCH).ok()),
             boot_id: fs::read_to_string(BOOT_ID).unwrap_or_default(),
             peer_listen,
-            replaces: extended.replaces_cluster,
+            replaces: options.replaces_cluster,
         })
     }
 }
 
 impl DataDir {
-    pub(crate) fn record_start(
-        &self,
-        options: &Options,
-        extended: &ExtendedOptions,
-    ) -> Result<(), StartError> {
+    pub(crate) fn record_start(&self, options: &Options) -> Result<(), StartError> {
         // A layout of its own, so that the running member does not restore a deleted file.
         let files = Layout::new(self.path().to_owned(), self.disk().clone());
-        let record = Record::new(options, extended)?;
+        let record = Record::new(options)?;
         if !files
             .load::<Record>(LAST_START)
             .is_ok_and(|it| it == record)
         {
-            if extended.force_new_cluster {
+            if options.force_new_cluster {
                 // With an outdated record, the next start could take the same flags for new ones.
                 files.with_reserve(|| files.store(LAST_START, &record))?;
             } else if let Err(error) = files.store(LAST_START, &record) {
@@ -75,7 +71,7 @@ impl DataDir {
                 warn!(%error, "cannot record this start");
             }
         }
-        match (extended.force_new_cluster, files.has(FORCED)?) {
+        match (options.force_new_cluster, files.has(FORCED)?) {
             (true, false) => files.with_reserve(|| files.store(FORCED, &true)),
             (false, true) => files.remove_file(FORCED),
             (true, true) | (false, false) => Ok(()),
@@ -87,10 +83,9 @@ pub(super) fn compare(
     files: &Layout,
     enrollment: &Enrollment,
     options: &Options,
-    extended: &ExtendedOptions,
 ) -> Result<LastStart, StartError> {
     let mut last = match files.load::<Record>(LAST_START) {
-        Ok(then) => compare_records(&then, &Record::new(options, extended)?, enrollment),
+        Ok(then) => compare_records(&then, &Record::new(options)?, enrollment),
         Err(_) => estimate(enrollment, options),
     };
     last.had_force = files.has(FORCED)?;

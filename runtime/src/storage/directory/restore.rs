@@ -37,10 +37,7 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Describes a restore. Bootstrap settings that are `None` come from the server's flags.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RestoreOptions {
-    /// Identifies the backup file.
-    pub checksum: String,
     /// The index at which the backup was taken.
     pub index: u64,
     /// The new cluster's index is at least this.
@@ -53,6 +50,8 @@ pub struct RestoreOptions {
 
 #[derive(Serialize, Deserialize)]
 struct Restored {
+    /// Identifies the backup file.
+    checksum: String,
     options: RestoreOptions,
     /// Not read any more, but part of the file format.
     head: EncodedRow,
@@ -60,24 +59,12 @@ struct Restored {
 
 /// Creates a member's data directory from the records of a backup, and verifies it. Blocks.
 ///
+/// `checksum` identifies the backup. It is called last, since it may depend on the records.
+///
 /// # Errors
 /// The directory is not empty, `records` yields an error or an invalid state, or the disk fails.
 /// Whatever was written is then removed.
 pub fn restore(
-    path: &Path,
-    options: RestoreOptions,
-    records: impl Iterator<Item = Result<Record, String>>,
-) -> Result<(), Box<dyn Error>> {
-    let checksum = options.checksum.clone();
-    restore_with(path, options, records, || checksum)
-}
-
-/// Like [`restore`], for a checksum that is known only once the records have been read. It replaces
-/// that of `options`.
-///
-/// # Errors
-/// As for [`restore`].
-pub fn restore_with(
     path: &Path,
     options: RestoreOptions,
     records: impl Iterator<Item = Result<Record, String>>,
@@ -140,10 +127,10 @@ impl DataDir {
         // Only a restored member's token may contain a NUL, so that no flag can imitate it.
         options.token.retain(|character| character != '\0');
         if self.is_restored()? {
-            let restored = self.load::<Restored>(RESTORED)?.options;
-            let token = restored.token.unwrap_or(options.token);
+            let restored = self.load::<Restored>(RESTORED)?;
+            let token = restored.options.token.unwrap_or(options.token);
             options.token = format!("{token}\0{}", restored.checksum);
-            if let Some(cluster) = restored.cluster {
+            if let Some(cluster) = restored.options.cluster {
                 (options.name, options.cluster) = cluster;
             }
         }
@@ -155,7 +142,7 @@ impl DataDir {
         if !self.is_restored()? {
             return Ok(());
         }
-        let Restored { options, .. } = self.load(RESTORED)?;
+        let Restored { checksum, .. } = self.load(RESTORED)?;
         // An initial member's proposal is the upper half of its disk ID.
         let proposals = bootstrap
             .founders
@@ -175,16 +162,13 @@ impl DataDir {
             .ingest(store.take_changes().encode())
             .map_err(|error| failed(error.what))?;
         self.store(VERSION, &directory_format(store.cluster_format()))?;
-        info!(
-            backup = options.checksum,
-            index, "starting from a restored backup"
-        );
+        info!(backup = checksum, index, "starting from a restored backup");
         self.remove_file(RESTORED)
     }
 
     fn populate(
         &self,
-        mut options: RestoreOptions,
+        options: RestoreOptions,
         records: impl Iterator<Item = Result<Record, String>>,
         checksum: impl FnOnce() -> String,
     ) -> Result<(), Box<dyn Error>> {
@@ -219,7 +203,11 @@ impl DataDir {
         // Loading the store verifies it.
         load(&tables).map_err(failed)?;
         drop(tables);
-        options.checksum = checksum();
-        Ok(self.store(RESTORED, &Restored { options, head })?)
+        let restored = Restored {
+            checksum: checksum(),
+            options,
+            head,
+        };
+        Ok(self.store(RESTORED, &restored)?)
     }
 }

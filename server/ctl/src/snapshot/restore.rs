@@ -99,9 +99,7 @@ impl Restore {
         if let Some(data_dir) = &self.data_dir {
             check_local("--data-dir", data_dir)?;
         }
-        let mut restore = RestoreOptions::default();
-        restore.cluster = self.members()?.map(|members| (self.name.clone(), members));
-        restore.token = self.initial_cluster_token.clone();
+        let cluster = self.members()?.map(|members| (self.name.clone(), members));
         if self.wal_dir.is_some() {
             errln!("Warning: ignoring --wal-dir; the server moves the WAL to its own --wal-dir");
         }
@@ -149,8 +147,12 @@ impl Restore {
                 )
             }
         };
-        (restore.index, restore.new_index) = (header.index, index);
-        restore.checksum = checksum;
+        let restore = RestoreOptions {
+            index: header.index,
+            new_index: index,
+            token: self.initial_cluster_token.clone(),
+            cluster,
+        };
         let records =
             output::count_progress("Restoring", Some(header.keys)).wrap_iter(contents.records);
         let mut highest = header.index;
@@ -161,7 +163,7 @@ impl Restore {
         });
         let owner =
             Owner::before_restore(&data_dir, configuration.as_ref().and_then(|it| it.user))?;
-        quorate_runtime::restore(&data_dir, restore, records)
+        quorate_runtime::restore(&data_dir, restore, records, || checksum)
             .map_err(|error| Error::new(format!("cannot restore {}: {error}", source.display())))?;
         if program_name() != "quoratectl" {
             lock_out_etcd(&data_dir)?;

@@ -220,9 +220,13 @@ impl Cluster {
             version,
             value,
         };
-        let mut options = RestoreOptions::default();
-        (options.index, options.new_index) = (1, 10);
-        restore(self.data_dir(index), options, [Ok(record)].into_iter()).expect("restored");
+        let options = RestoreOptions {
+            index: 1,
+            new_index: 10,
+            ..RestoreOptions::default()
+        };
+        let records = [Ok(record)].into_iter();
+        restore(self.data_dir(index), options, records, String::new).expect("restored");
     }
 
     /// Kills a member with SIGKILL, and waits until it is dead.
