@@ -1,9 +1,11 @@
 //! Reads certificates, keys and revocation lists from PEM files.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_util::encoding::decode_lossy;
 use quorate_util::files::read_limited;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -26,7 +28,8 @@ const SYSTEM_CAS: [&str; 5] = [
 #[derive(Clone, PartialEq, Eq)]
 pub struct PemFile {
     path: PathBuf,
-    text: Vec<u8>,
+    /// Not decoded, because a revocation list may be in DER.
+    bytes: Vec<u8>,
 }
 
 impl PemFile {
@@ -39,13 +42,10 @@ impl PemFile {
     ///
     /// The file cannot be read, or exceeds [`Self::BYTES_MAX`].
     pub fn read(path: &Path) -> Result<Self, String> {
-        let text = read_limited(path, Self::BYTES_MAX);
-        let text = text.map_err(|e| format!("{}: {e}", path.display()))?;
-        // A byte order mark would hide the first PEM section.
-        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+        let bytes = read_limited(path, Self::BYTES_MAX);
         Ok(Self {
             path: path.to_owned(),
-            text: text.to_vec(),
+            bytes: bytes.map_err(|e| format!("{}: {e}", path.display()))?,
         })
     }
 
@@ -74,13 +74,20 @@ impl PemFile {
         path.map(Self::read).transpose()
     }
 
+    /// The contents as text.
+    #[must_use]
+    pub fn text(&self) -> Cow<'_, str> {
+        decode_lossy(&self.bytes)
+    }
+
     /// Parses the file's certificates.
     ///
     /// # Errors
     ///
     /// The file has no certificate, or a malformed one.
     pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let certs: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.text).collect();
+        let text = self.text();
+        let certs: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
         let certs = certs.map_err(|e| self.malformed(&e))?;
         if certs.is_empty() {
             return Err(self.wrong("no certificate found; expected PEM"));
@@ -94,7 +101,7 @@ impl PemFile {
     ///
     /// The key is missing or malformed.
     pub fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
-        key::parse(&String::from_utf8_lossy(&self.text)).map_err(|why| self.wrong(why))
+        key::parse(&self.text()).map_err(|why| self.wrong(why))
     }
 
     /// Pairs the certificate chain in this file with its private key, for use in handshakes.
@@ -140,12 +147,13 @@ impl PemFile {
     ///
     /// The PEM encoding is malformed. The caller validates the lists themselves.
     pub fn revocations(&self) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
-        let lists = CertificateRevocationListDer::pem_slice_iter(&self.text);
+        let text = self.text();
+        let lists = CertificateRevocationListDer::pem_slice_iter(text.as_bytes());
         let mut lists: Vec<_> = lists
             .collect::<Result<_, _>>()
             .map_err(|e| self.malformed(&e))?;
         if lists.is_empty() {
-            lists.push(self.text.clone().into());
+            lists.push(self.bytes.clone().into());
         }
         Ok(lists)
     }

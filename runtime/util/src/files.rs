@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use rustix::fs::OFlags;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::encoding;
+
 /// How long [`read_limited`] waits for the end of a pipe.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(5);
 const PIPE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -42,6 +44,11 @@ pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
         }
         thread::sleep(PIPE_POLL_INTERVAL);
     }
+}
+
+/// Like [`read_limited`], for a text file in an [`encoding`] that editors and shells write.
+pub fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
+    Ok(encoding::decode(&read_limited(path, bytes_max)?)?.into_owned())
 }
 
 /// Whether this user can see `path`. Unlike `Path::exists`, this reports a failing disk.

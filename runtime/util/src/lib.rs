@@ -8,6 +8,7 @@
 pub mod addresses;
 pub mod dates;
 mod dns_cache;
+pub mod encoding;
 pub mod files;
 mod log_throttle;
 pub mod memory;

@@ -4,7 +4,6 @@
 //! An export has the v2 keys and directories in `nodes`, and the keys that must be written through
 //! v3 in `keys`.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
@@ -13,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use quorate_core::store::backup::INDEX_MAX;
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_core::store::{Path, Role, Value};
+use quorate_util::encoding;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -175,7 +175,8 @@ pub fn parse(file: &[u8]) -> Result<Tree, String> {
 
 /// Like [`parse`], but returns all that the file holds.
 pub fn parse_export(file: &[u8]) -> Result<Export, String> {
-    let document: Document = json::parse(&to_utf8(file)?).map_err(|error| error.to_string())?;
+    let text = encoding::decode(file).map_err(|error| error.to_string())?;
+    let document: Document = json::parse(text.as_bytes()).map_err(|error| error.to_string())?;
     let mut pending = match (document.node, document.nodes) {
         (Some(node), None) => vec![node],
         (None, Some(nodes)) => nodes,
@@ -288,21 +289,6 @@ fn field(
         },
         (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{name}Base64\" are given")),
     }
-}
-
-/// Removes a byte order mark, and converts the UTF-16 that PowerShell's `>` writes.
-fn to_utf8(file: &[u8]) -> Result<Cow<'_, [u8]>, String> {
-    let (text, unit): (_, fn([u8; 2]) -> u16) = match file {
-        [0xff, 0xfe, text @ ..] => (text, u16::from_le_bytes),
-        [0xfe, 0xff, text @ ..] => (text, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, text @ ..] | text => {
-            let invalid = |error| format!("{error}; save the file as UTF-8");
-            return Ok(str::from_utf8(text).map_err(invalid)?.as_bytes().into());
-        }
-    };
-    let units: Vec<u16> = text.as_chunks().0.iter().copied().map(unit).collect();
-    let text = String::from_utf16(&units).map_err(|error| error.to_string())?;
-    Ok(text.into_bytes().into())
 }
 
 /// Parses a key as people write it, with or without slashes at its ends. Fails if it contains `.`

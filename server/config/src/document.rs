@@ -84,21 +84,6 @@ fn entries<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Entries, D::Err
     deserializer.deserialize_map(InOrder)
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let units: Vec<_> = pairs.iter().copied().map(unit).collect();
-        String::from_utf16(&units).ok().filter(|_| rest.is_empty())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
-    };
-    text.filter(|text| !text.contains('\0'))
-        .ok_or("unsupported text encoding; save the file as UTF-8")
-}
-
 /// Parses YAML. Empty documents, such as a trailing `---` leaves, are skipped.
 pub(super) fn parse_yaml(text: &str) -> Result<Node, String> {
     const EMPTY: Node = Node::Scalar(Value::Null);

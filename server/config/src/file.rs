@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
-use quorate_util::files::read_limited;
+use quorate_util::files;
 
 use super::document::{self, Node};
 use super::flags::{Layer, Setting};
@@ -76,7 +76,7 @@ pub(super) fn read_each(
 
 /// The text of a configuration file, in any encoding that a member reads.
 pub fn read_text(path: &Path) -> io::Result<String> {
-    document::decode(&read_limited(path, document::BYTES_MAX)?).map_err(io::Error::other)
+    files::read_text(path, document::BYTES_MAX)
 }
 
 /// The values that a member takes from this YAML text, by the flag's name. Paths stay as they are

@@ -7,6 +7,7 @@ use std::fmt;
 use std::panic::AssertUnwindSafe;
 
 use quorate_runtime::tls::{PemFile, provider};
+use quorate_util::encoding::decode_lossy;
 use quorate_util::files::read_limited;
 use ring::{digest, hmac};
 use rustls::SignatureScheme as Scheme;
@@ -222,7 +223,8 @@ fn read(path: &str) -> Result<Vec<u8>, String> {
 /// The `SubjectPublicKeyInfo` of the first public key or certificate in a PEM file. As in etcd, the
 /// content decides which it is, not the label.
 fn key_info(file: &[u8]) -> Option<Vec<u8>> {
-    let mut blocks = x509_parser::pem::Pem::iter_from_buffer(file).map_while(Result::ok);
+    let text = decode_lossy(file);
+    let mut blocks = x509_parser::pem::Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
     blocks.find_map(|block| {
         if let Ok(certificate) = block.parse_x509() {
             Some(certificate.public_key().raw.to_vec())

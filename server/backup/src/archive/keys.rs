@@ -9,6 +9,7 @@ use std::io::Read as _;
 use std::path::Path;
 
 use age_core::format::{FileKey, Stanza};
+use quorate_util::encoding;
 use ring::digest::{SHA256, digest};
 
 use super::{Error, other};
@@ -90,17 +91,17 @@ fn parse_recipient(text: &str) -> Result<Recipient, Error> {
 
 pub(super) fn read_identities(path: &Path) -> Result<Vec<Identity>, Error> {
     let failed = |error: &dyn fmt::Display| other(format!("{}: {error}", path.display()));
-    let mut text = String::new();
-    let mut file = File::open(path)
-        .map_err(|error| failed(&error))?
-        .take(IDENTITY_BYTES_MAX + 1);
-    let read = file.read_to_string(&mut text);
+    let file = File::open(path).map_err(|error| failed(&error))?;
+    // Unlike `read_limited`, this waits for a pipe whose writer first prompts for a password.
+    let (mut file, mut bytes) = (file.take(IDENTITY_BYTES_MAX + 1), Vec::new());
+    file.read_to_end(&mut bytes)
+        .map_err(|error| failed(&error))?;
     if file.limit() == 0 {
         return Err(failed(&"it exceeds 1 MiB; name a file of age private keys"));
     }
-    read.map_err(|error| failed(&error))?;
-    // A pasted key may have an indent or a trailing space, and an editor may add a byte order mark.
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let text = encoding::decode(&bytes).map_err(|error| failed(&error))?;
+    // A pasted key may have an indent or a trailing space.
+    let lines = text.lines().map(str::trim);
     let text = Vec::from_iter(lines).join("\n");
     let file = age::IdentityFile::from_buffer(text.as_bytes()).map_err(|error| failed(&error))?;
     match file.into_identities().map_err(|error| failed(&error))? {

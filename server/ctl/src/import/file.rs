@@ -4,6 +4,7 @@ use std::io::Read as _;
 use std::path::Path;
 
 use quorate_backup::tree::{self, Export};
+use quorate_util::encoding::decode_lossy;
 
 use crate::atomic_file::in_file;
 use crate::error::Result;
@@ -19,10 +20,9 @@ pub(super) fn read(path: &Path) -> Result<Export> {
     if let Some(advice) = file_kind::advice(&text) {
         return Err(in_file(path)(advice));
     }
-    // This skips white space, a byte order mark, and the zero bytes of UTF-16. For a short file,
-    // the parser has the better message.
-    let first = text.iter().find(|byte| byte.is_ascii_graphic());
-    if first != Some(&b'{') && text.len() as u64 == START_BYTES {
+    // For a short file, the parser has the better message.
+    let is_object = decode_lossy(&text).trim_start().starts_with('{');
+    if !is_object && text.len() as u64 == START_BYTES {
         return Err(in_file(path)(
             "not a JSON object; name a file from `quoratectl export`",
         ));

@@ -1,7 +1,6 @@
 //! Creates certificate authorities, and issues and reads certificates.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -123,12 +122,12 @@ impl Certificate {
 impl Authority {
     pub(super) fn read(generation: &Path, name: &str) -> Result<Self> {
         let [path, key_path] = ["crt", "key"].map(|it| generation.join(name).with_extension(it));
-        let pair = PemFile::read(&path).and_then(|it| it.with_key(&PemFile::read(&key_path)?));
-        pair.map_err(Error::new)?;
-        let read = |path: &Path| fs::read_to_string(path).map_err(in_file(path));
-        let certificate = Certificate::parse(&read(&path)?);
+        let file = PemFile::read(&path).map_err(Error::new)?;
+        let key_file = PemFile::read(&key_path).map_err(Error::new)?;
+        file.with_key(&key_file).map_err(Error::new)?;
+        let certificate = Certificate::parse(&file.text());
         let certificate = certificate.ok_or_else(|| in_file(&path)("malformed certificate"))?;
-        let key = KeyPair::from_pem(&read(&key_path)?).map_err(in_file(&key_path))?;
+        let key = KeyPair::from_pem(&key_file.text()).map_err(in_file(&key_path))?;
         Ok(Self {
             issuer: Issuer::new(params(&certificate.name, &[], AUTHORITY_LIFETIME)?, key),
             certificate,

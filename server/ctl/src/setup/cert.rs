@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use quorate_core::start::Permit;
 use quorate_runtime::tls::PemFile;
-use quorate_util::files::read_limited;
 
 use super::authority::{self, Certificate, SERVER};
 use super::directory::Directory;
@@ -324,13 +323,11 @@ fn revoke(directory: &mut Directory, names: &[String]) -> Result<Report> {
 /// The certificates that an argument of `revoke` stands for.
 fn certificates_of(directory: &Directory, name: &str) -> Result<Vec<Certificate>> {
     if name.contains('/') {
-        let path = Path::new(name);
-        let bytes = read_limited(path, PemFile::BYTES_MAX).map_err(in_file(path))?;
-        let text = String::from_utf8_lossy(&bytes);
+        let file = PemFile::read(Path::new(name)).map_err(Error::new)?;
         let own = issued::own_authorities(directory)?;
         let is_issued = |it: &Certificate| own.contains(&it.issuer) && !own.contains(&it.name);
         let problem = "not the certificate of a member or client from this directory's CAs";
-        let certificate = Certificate::parse(&text).filter(is_issued);
+        let certificate = Certificate::parse(&file.text()).filter(is_issued);
         return Ok(vec![
             certificate.ok_or_else(|| in_file(Path::new(name))(problem))?,
         ]);

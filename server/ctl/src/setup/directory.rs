@@ -18,6 +18,9 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
+use quorate_runtime::tls::PemFile;
+use quorate_util::files;
+
 use super::authority::{self, CLIENT_CA, Certificate, PEER_CA};
 use super::folders::CONFIGURATION;
 use crate::atomic_file::{AtomicFile, in_file};
@@ -71,7 +74,7 @@ impl Directory {
         let path = self.path.join(file);
         let text = match path.ends_with(CONFIGURATION) {
             true => quorate_config::read_text(&path),
-            false => fs::read_to_string(&path),
+            false => files::read_text(&path, PemFile::BYTES_MAX),
         };
         match text {
             Ok(text) => Ok(Some(text)),
