@@ -1,97 +1,95 @@
-//! Reads dates as users write them.
+//! Reads times as users write them, and writes them in RFC 3339.
 
-use time::OffsetDateTime;
+use std::io::Write as _;
+use std::time::Duration;
+
+use time::format_description::BorrowedFormatItem;
 use time::format_description::well_known::Rfc3339;
+use time::macros::format_description;
+use time::parsing::Parsed;
+use time::{OffsetDateTime, UtcDateTime};
 
-const WEEKDAYS: [&str; 7] = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
-const MONTHS: [&str; 12] = [
-    "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
+/// A part of a time, in upper case. White space may follow it.
+type Part = &'static [BorrowedFormatItem<'static>];
+
+const WEEKDAY: Part = format_description!(
+    version = 2,
+    "[optional [[weekday repr:short case_sensitive:false][optional [,]]]]"
+);
+const DATE: Part = format_description!(version = 2, "[year]-[month]-[day][optional [T]]");
+const YEAR: Part = format_description!("[year]");
+const MONTH: Part = format_description!("[month repr:short case_sensitive:false]");
+const DAY: Part = format_description!(version = 2, "[day padding:none][optional [,]]");
+const CLOCK: Part = format_description!(
+    version = 2,
+    "[first \
+       [[hour repr:12 padding:none]:[minute][optional [:[second]]] [period]] \
+       [[hour padding:none]:[minute][optional [:[second][optional [[first [.][,]][subsecond]]]]]]]"
+);
+/// Other names of zones are ambiguous: CST is in America, China and Cuba.
+const ZONE: Part = format_description!(
+    version = 2,
+    "[first [Z] [UTC] [GMT] \
+       [[offset_hour sign:mandatory][optional [[optional [:]][offset_minute]]]]]"
+);
+/// Go repeats the offset as a name, and may append its monotonic clock.
+const GO_ZONE: Part =
+    format_description!("[offset_hour sign:mandatory][offset_minute] [end trailing_input:discard]");
+const UNIX: Part = format_description!(version = 2, "@[unix_timestamp][optional [.[subsecond]]]");
+
+const FORMATS: [&[Part]; 8] = [
+    // RFC 3339, ISO 8601 and systemd.
+    &[WEEKDAY, DATE, CLOCK, ZONE],
+    // `date`, in several locales. The last is also RFC 2822.
+    &[WEEKDAY, MONTH, DAY, CLOCK, ZONE, YEAR],
+    &[WEEKDAY, DAY, MONTH, CLOCK, ZONE, YEAR],
+    &[WEEKDAY, MONTH, DAY, YEAR, CLOCK, ZONE],
+    &[WEEKDAY, DAY, MONTH, YEAR, CLOCK, ZONE],
+    // git.
+    &[WEEKDAY, MONTH, DAY, CLOCK, YEAR, ZONE],
+    &[DATE, CLOCK, GO_ZONE],
+    &[UNIX],
 ];
 
 /// Reads a time with its zone as Unix milliseconds. Besides RFC 3339, it takes what `date`, Go,
-/// git and systemd print, and `@` before Unix seconds. Of the names of zones it takes only UTC and
-/// GMT, because others are ambiguous.
+/// git and systemd print, and `@` before Unix seconds.
 #[must_use]
 pub fn parse_time(text: &str) -> Option<i64> {
-    if let Some(unix) = text.trim().strip_prefix('@') {
-        let (seconds, fraction) = unix.split_once('.').unwrap_or((unix, ""));
-        let seconds: u32 = seconds.parse().ok()?;
-        // Append the fraction, padded or cut to three digits.
-        let millis = is_digits(fraction).then(|| format!("{seconds}{fraction:0<3.3}"))?;
-        return millis.parse().ok();
+    let text = text.trim().to_ascii_uppercase();
+    // A user may mean `@-60` as a minute ago.
+    if text.starts_with("@-") {
+        return None;
     }
-    // Go appends its monotonic clock as `m=+0.1`.
-    let words: Vec<_> = (text.split_whitespace())
-        .map(|word| word.trim_end_matches(','))
-        .filter(|word| !WEEKDAYS.contains(word) && !word.starts_with("m="))
-        .collect();
-    let time = match words[..] {
-        _ if words.iter().any(|word| MONTHS.contains(word)) => with_month_name(&words)?,
-        // Go repeats the offset as a name.
-        [day, clock, zone, _] if zone.starts_with(['+', '-']) => {
-            iso_8601(&[day, clock, zone].join(" "))?
-        }
-        _ => iso_8601(&words.join(" "))?,
-    };
+    let time = FORMATS.iter().find_map(|format| parse_as(&text, format))?;
     Some(time.unix_timestamp() * 1000 + i64::from(time.millisecond()))
 }
 
-/// Reads a date such as `Fri Jan 2 00:01:00 UTC 1970`. The order of the words depends on the
-/// program and the locale, so each is found by its form.
-fn with_month_name(words: &[&str]) -> Option<OffsetDateTime> {
-    let mut words = words.to_vec();
-    let mut take = |accepts: fn(&str) -> bool| {
-        let position = words.iter().position(|word| accepts(word))?;
-        Some(words.remove(position))
-    };
-    let month = take(|word| MONTHS.contains(&word))?;
-    let month = MONTHS.iter().position(|&name| name == month)? + 1;
-    let year = take(|word| word.len() == 4 && is_digits(word))?;
-    let day = take(is_digits)?;
-    let clock = take(|word| word.contains(':') && !word.starts_with(['+', '-']))?;
-    let (hour, minutes) = clock.split_once(':')?;
-    let half = take(|word| matches!(word, "AM" | "PM"));
-    let hour = match (hour.parse::<u8>().ok()?, half) {
-        (hour, None) => hour,
-        (hour @ 1..=12, Some("AM")) => hour % 12,
-        (hour @ 1..=12, Some(_)) => hour % 12 + 12,
-        (_, Some(_)) => return None,
-    };
-    let zone = words.join(" ");
-    iso_8601(&format!(
-        "{year}-{month:02}-{day:0>2}T{hour:02}:{minutes} {zone}"
-    ))
-}
-
-fn is_digits(text: &str) -> bool {
-    text.bytes().all(|byte| byte.is_ascii_digit())
-}
-
-fn iso_8601(text: &str) -> Option<OffsetDateTime> {
-    let (day, rest) = text.split_once(['T', 't', ' '])?;
-    let is_clock = |c: char| c.is_ascii_digit() || ":.,".contains(c);
-    let (clock, zone) = rest.split_at(rest.find(|c| !is_clock(c))?);
-    let seconds = if clock.len() == "HH:MM".len() {
-        ":00"
-    } else {
-        ""
-    };
-    let (clock, zone) = (clock.replace(',', "."), offset(zone.trim_start())?);
-    OffsetDateTime::parse(&format!("{day}T{clock}{seconds}{zone}"), &Rfc3339).ok()
-}
-
-/// A zone as `+HH:MM`.
-fn offset(zone: &str) -> Option<String> {
-    if ["Z", "UTC", "GMT"].contains(&zone.to_ascii_uppercase().as_str()) {
-        return Some("+00:00".to_owned());
+/// Appends a time in UTC, with up to nine fractional digits and no trailing zeros.
+pub fn write_rfc3339(out: &mut Vec<u8>, since_epoch: Duration) {
+    let time = since_epoch.try_into().ok();
+    let time = time.and_then(|it| UtcDateTime::UNIX_EPOCH.checked_add(it));
+    // RFC 3339 ends with the year 9999.
+    if time.is_none_or(|it| it.format_into(out, &Rfc3339).is_err()) {
+        let _ = write!(out, "{} ms after 1970", since_epoch.as_millis());
     }
-    let (hours, minutes) = zone.split_at_checked(3)?;
-    let minutes = match minutes {
-        "" => "00",
-        _ => minutes.strip_prefix(':').unwrap_or(minutes),
-    };
-    let is_offset = hours.starts_with(['+', '-']);
-    is_offset.then(|| format!("{hours}:{minutes}"))
+}
+
+/// The text that [`write_rfc3339`] appends.
+#[must_use]
+pub fn rfc3339(since_epoch: Duration) -> String {
+    let mut text = Vec::new();
+    write_rfc3339(&mut text, since_epoch);
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+fn parse_as(text: &str, format: &[Part]) -> Option<OffsetDateTime> {
+    // This is the offset of the zones that have a name.
+    let mut parsed = Parsed::new().with_offset_hour(0)?;
+    let mut rest = text.as_bytes();
+    for part in format {
+        rest = parsed.parse_items(rest, part).ok()?.trim_ascii_start();
+    }
+    parsed.try_into().ok().filter(|_| rest.is_empty())
 }
 
 #[cfg(test)]
@@ -115,6 +113,11 @@ mod tests {
             "Fri, 02 Jan 1970 00:01:00 GMT",
             "Fri Jan  2 12:01:00 AM UTC 1970",
             "Thu 01 Jan 1970 07:01:00 PM -05",
+            "Fri  2 Jan 00:01:00 UTC 1970",
+            "Fri 2 Jan 1970 00:01:00 UTC",
+            "Jan 2, 1970 12:01 AM UTC",
+            "1970-01-01T23:31:00-00:30",
+            "1970-01-02T01:01+0100",
             "Fri Jan 2 05:31:00 1970 +0530",
             "Fri 1970-01-02 00:01:00 UTC",
             "1970-01-02 00:01:00 +0000 UTC m=+0.25",
@@ -133,12 +136,44 @@ mod tests {
             "Fri Jan  2 13:01:00 PM UTC 1970",
             "86460",
             "@",
+            "@-60",
+            "@1772374800000",
+            "01/02/1970 00:01:00 UTC",
+            "1970-01-02 00:01:00 UTC+1",
+            "1970-01-02 00:01:00 GMT +0100",
             "@1.5s",
             "1970-02-30T00:01:00Z",
             "1970-01-02T00:01:00+1",
             "1970-01-02T00:01:00+\u{e9}\u{e9}",
         ] {
             assert_eq!(parse_time(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_fraction_is_cut_to_milliseconds() {
+        for text in ["@1.0509", "1970-01-01T01:00:01.0509+01:00"] {
+            assert_eq!(parse_time(text), Some(1050), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_time_is_written_with_a_trimmed_fraction() {
+        for (seconds, nanos, expected) in [
+            (0, 0, "1970-01-01T00:00:00Z"),
+            (951_782_399, 500_000_000, "2000-02-28T23:59:59.5Z"),
+            (951_825_600, 1, "2000-02-29T12:00:00.000000001Z"),
+            (1_709_164_800, 120_000_000, "2024-02-29T00:00:00.12Z"),
+            (4_107_542_400, 0, "2100-03-01T00:00:00Z"),
+            (
+                18_446_744_073,
+                709_551_615,
+                "2554-07-21T23:34:33.709551615Z",
+            ),
+            (253_402_300_800, 0, "253402300800000 ms after 1970"),
+            (u64::MAX, 0, "18446744073709551615000 ms after 1970"),
+        ] {
+            assert_eq!(rfc3339(Duration::new(seconds, nanos)), expected);
         }
     }
 }

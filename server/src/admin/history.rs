@@ -5,6 +5,7 @@
 
 use std::io::Write as _;
 use std::str::FromStr;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,12 +19,12 @@ use quorate_core::store::v3::{
     HistoryEvent, HistoryPage, HistoryPosition, HistoryQuery, KeyRange, KeyValue,
 };
 use quorate_runtime::{History, UnknownRevision, V3Error};
+use quorate_util::dates::rfc3339;
 use serde_json::json;
 
 use super::reserve;
 use crate::admission::Record;
 use crate::auth::owner;
-use crate::calendar::write_rfc3339;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 
@@ -305,9 +306,7 @@ fn write_base64(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 fn date(unix_ms: i64) -> String {
-    let mut out = Vec::new();
-    write_rfc3339(&mut out, u128::try_from(unix_ms).unwrap_or(0) * 1_000_000);
-    String::from_utf8_lossy(&out).into_owned()
+    rfc3339(Duration::from_millis(unix_ms.try_into().unwrap_or(0)))
 }
 
 pub(super) fn uncached(reply: Reply) -> Reply {

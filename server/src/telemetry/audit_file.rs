@@ -12,15 +12,14 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use std::{iter, thread};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_runtime::LogThrottle;
+use quorate_util::dates::rfc3339;
 use serde_json::json;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tracing::error;
@@ -269,8 +268,8 @@ fn open(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-pub(super) fn now() -> Option<String> {
-    OffsetDateTime::now_utc().format(&Rfc3339).ok()
+pub(super) fn now() -> String {
+    rfc3339(UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
 #[cfg(test)]

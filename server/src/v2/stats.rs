@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 use http::{Method, StatusCode};
 use quorate_core::raft::Role;
 use quorate_runtime::Follower;
+use quorate_util::dates;
 use serde::Serialize;
 
-use crate::calendar;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 
@@ -193,9 +193,8 @@ fn stopped() -> Reply {
 }
 
 fn rfc3339(time: SystemTime) -> String {
-    let mut text = Vec::new();
-    calendar::write_rfc3339(&mut text, u128::from(calendar::unix_nanos(time)));
-    String::from_utf8(text).expect("digits and signs")
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH);
+    dates::rfc3339(since_epoch.unwrap_or_default())
 }
 
 /// A length of time as Go prints it, such as `1m2.5s`.

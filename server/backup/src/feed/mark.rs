@@ -1,11 +1,11 @@
 //! Defines [`Mark`], which identifies one state of the cluster in a continuous backup.
 
 use std::fmt;
+use std::time::Duration;
 
 use quorate_core::store::Store;
 use quorate_runtime::LogPosition;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use quorate_util::dates::rfc3339;
 
 use super::{numbers, position_text};
 
@@ -65,7 +65,5 @@ impl fmt::Display for Mark {
 /// Formats a Unix time in milliseconds as RFC 3339.
 #[must_use]
 pub fn time_text(time_ms: u64) -> String {
-    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(time_ms) * 1_000_000);
-    let text = time.ok().and_then(|time| time.format(&Rfc3339).ok());
-    text.unwrap_or_else(|| format!("{time_ms} ms after 1970"))
+    rfc3339(Duration::from_millis(time_ms))
 }

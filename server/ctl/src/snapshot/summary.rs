@@ -2,13 +2,13 @@
 
 use std::io::Read;
 use std::path::Path;
+use std::time::Duration;
 
 use quorate_backup::format::{self, Header, Reader};
 use quorate_core::store::backup::Record;
 use quorate_core::store::hidden;
+use quorate_util::dates::rfc3339;
 use serde::Serialize;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::input::{Input, InputFile};
 use crate::atomic_file::in_file;
@@ -102,12 +102,10 @@ impl Summary {
         records: impl Iterator<Item = std::result::Result<Record, E>>,
         label: &str,
     ) -> std::result::Result<Self, E> {
-        let taken_at = OffsetDateTime::from_unix_timestamp(header.taken_at).ok();
+        let taken_at = header.taken_at.try_into().map(Duration::from_secs);
         let mut summary = Self {
             cluster_id: format!("{:x}", header.cluster_id),
-            taken_at: taken_at
-                .and_then(|time| time.format(&Rfc3339).ok())
-                .unwrap_or_default(),
+            taken_at: taken_at.map(rfc3339).unwrap_or_default(),
             index: header.index,
             keys: header.keys,
             ..Self::default()
