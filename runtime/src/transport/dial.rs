@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use quinn::{ClientConfig, Endpoint};
-use quorate_util::DnsCache;
 use quorate_util::zones::bare_host;
+use quorate_util::{Backoff, DnsCache};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -19,11 +19,10 @@ use super::options::Limits;
 use super::peer::Peer;
 use super::refusal::{CODE_DUPLICATE, Failure, Reason, RemoteName};
 use super::tls::{Credentials, Proof};
-use crate::identity;
 
 pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
     let (min, max) = (network.limits.dial_pause_min, network.limits.dial_pause_max);
-    let (mut pause, mut last_failure) = (min, None);
+    let (mut backoff, mut last_failure) = (Backoff::new(min, max), None);
     loop {
         let mut began = Instant::now();
         if peer.is_connected() {
@@ -47,10 +46,9 @@ pub(super) async fn dial_loop(network: Arc<Network>, peer: Arc<Peer>) {
         }
         // Reset the backoff only after a connection that lasted, so that a flapping one backs off.
         if lasted >= max {
-            pause = min;
+            backoff.reset();
         }
-        sleep(jittered(pause)).await;
-        pause = (pause * 2).min(max);
+        backoff.wait().await;
     }
 }
 
@@ -223,13 +221,6 @@ fn host_and_port(url: &str) -> Option<(&str, u16)> {
     (!host.is_empty()).then_some((host, port))
 }
 
-/// A random duration between half of `pause` and all of it, so that members do not redial in step.
-fn jittered(pause: Duration) -> Duration {
-    let half = pause / 2;
-    let nanos = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);
-    half + Duration::from_nanos(identity::seed() % nanos)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -258,16 +249,5 @@ mod tests {
         let found = resolve(&DnsCache::default(), &Limits::default(), url).await;
         let address = "[fe80::1%1]:2380".parse().expect("an address");
         assert_eq!(found, Ok(("fe80::1", vec![address])));
-    }
-
-    #[test]
-    fn jitter_keeps_a_pause_between_half_and_all_of_its_length() {
-        for millis in [0, 1, 50, 1000] {
-            let pause = Duration::from_millis(millis);
-            for _ in 0..100 {
-                let jittered = jittered(pause);
-                assert!(pause / 2 <= jittered && jittered <= pause.max(Duration::from_nanos(1)));
-            }
-        }
     }
 }

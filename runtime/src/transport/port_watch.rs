@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use quorate_util::Backoff;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -83,7 +84,7 @@ async fn on_silence(period: Duration, received: impl Fn() -> u64, mut report: im
 
 /// Returns once the other side has closed a connection to `address`, and refused the next.
 async fn wait_until_closed(address: SocketAddr, connect_timeout: Duration) {
-    let (mut pause, mut was_closed) = (PAUSE_MIN, false);
+    let (mut backoff, mut was_closed) = (Backoff::new(PAUSE_MIN, PAUSE_MAX), false);
     loop {
         let attempt = timeout(connect_timeout, TcpStream::connect(address)).await;
         match attempt.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed))) {
@@ -92,7 +93,7 @@ async fn wait_until_closed(address: SocketAddr, connect_timeout: Duration) {
                 // A member sends nothing before a request, so a read ends only with the connection.
                 was_closed = matches!(timeout(HOLD_TIME, stream.read_u8()).await, Ok(Err(_)));
                 if opened.elapsed() >= STABLE_TIME {
-                    pause = PAUSE_MIN;
+                    backoff.reset();
                 }
             }
             Err(error) if was_closed && error.kind() == ErrorKind::ConnectionRefused => return,
@@ -101,8 +102,7 @@ async fn wait_until_closed(address: SocketAddr, connect_timeout: Duration) {
             Err(error) if error.kind() == ErrorKind::ConnectionReset => {}
             Err(_) => was_closed = false,
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep(backoff.next_pause()).await;
     }
 }
 

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+mod backoff;
 pub mod dates;
 mod dns_cache;
 pub mod encoding;
@@ -20,5 +21,6 @@ pub mod text;
 pub mod values;
 pub mod zones;
 
+pub use backoff::Backoff;
 pub use dns_cache::DnsCache;
 pub use log_throttle::LogThrottle;

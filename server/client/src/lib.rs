@@ -16,7 +16,6 @@
 
 mod api_client;
 mod attempt;
-mod backoff;
 mod codec;
 mod connector;
 pub mod dial;
@@ -41,7 +40,6 @@ mod watch;
 
 pub use api_client::{ApiClient, ApiResponse};
 pub use attempt::{AttemptError, ResponseBody};
-pub use backoff::Backoff;
 pub use connector::{Connector, Trust, tls_config, unverified_tls_config};
 pub use endpoints::Endpoints;
 pub use failover::{Failover, SendError};

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::header::{self, HeaderMap};
 use http_body_util::BodyExt as _;
+use quorate_util::Backoff;
 use tokio::time::timeout;
 
 use crate::attempt::ResponseBody;
-use crate::backoff::Backoff;
 use crate::endpoints::Url;
 use crate::event_stream::{self, Reader, Told};
 use crate::failover::{Failover, ServedBy};

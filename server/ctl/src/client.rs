@@ -12,9 +12,10 @@ use http_body_util::BodyExt as _;
 use quorate_client::dial::uses_tls;
 use quorate_client::headers::{CLUSTER_ID, CONFIRMS_SAVE};
 use quorate_client::{
-    Backoff, Failover, Outgoing, ResponseBody, ResumingWatch, SendError, TlsFault, etcd_index,
+    Failover, Outgoing, ResponseBody, ResumingWatch, SendError, TlsFault, etcd_index,
 };
 pub(crate) use quorate_health::findings::Member;
+use quorate_util::Backoff;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

@@ -10,6 +10,7 @@ use std::time::Duration;
 use http::{Method, StatusCode};
 use quorate_client::{ApiClient, ApiResponse};
 use quorate_proto::RangeResponse;
+use quorate_util::Backoff;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -465,7 +466,7 @@ impl V2Service {
 
     async fn request(&self, method: Method, path: &str, form: &str) -> ApiResponse {
         let url = format!("{}{path}", self.url);
-        let mut backoff = BACKOFF_INITIAL;
+        let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
         loop {
             let response = self.request_with_redirects(method.clone(), &url, form, TIMEOUT);
             let reason = match response.await {
@@ -474,8 +475,7 @@ impl V2Service {
                 Err(error) => error,
             };
             warn!(url, reason, "discovery request failed; retrying");
-            sleep(backoff).await;
-            backoff = BACKOFF_MAX.min(2 * backoff);
+            sleep(backoff.next_pause()).await;
         }
     }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use quorate_util::Backoff;
 use quorate_util::zones::resolvable;
 use tokio::net::lookup_host;
 use tokio::time::sleep;
@@ -39,7 +40,7 @@ pub(super) async fn initial_members(
     domain: &str,
     name: &str,
 ) -> Result<Cluster, UsageError> {
-    let (mut previous, mut backoff) = (None, BACKOFF_INITIAL);
+    let (mut previous, mut backoff) = (None, Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX));
     loop {
         // Reread the resolver configuration each time, because it may change too.
         let found = match Dns::of_system() {
@@ -62,8 +63,7 @@ pub(super) async fn initial_members(
                     "cannot find the initial members in DNS yet; retrying"
                 );
                 previous = None;
-                sleep(backoff).await;
-                backoff = BACKOFF_MAX.min(2 * backoff);
+                sleep(backoff.next_pause()).await;
             }
         }
     }

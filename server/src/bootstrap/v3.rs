@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
+use quorate_client::GrpcSettings;
 use quorate_client::v3::{Client, KeyRange, Rpc, Settings, put_request};
-use quorate_client::{Backoff, GrpcSettings};
 use quorate_proto as pb;
 use quorate_proto::watch_request::RequestUnion;
+use quorate_util::Backoff;
 use tracing::warn;
 
 use crate::config::{DiscoveryOptions, UsageError};

@@ -20,8 +20,8 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, ObjectStore, RetryConfig};
 use quorate_client::http1::{self, Hosts, carrier, causes};
 use quorate_tls::{PemFile, Verifier};
-use quorate_util::{LogThrottle, random};
-use tokio::time::{Instant, sleep, timeout};
+use quorate_util::{Backoff, LogThrottle};
+use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::{Error, Location, other};
@@ -39,8 +39,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// How long a read waits for a store that throttles. It exceeds the time for which `object_store`
 /// retries, so that does not begin again. A failed write is reported, and repeated by its caller.
 const THROTTLING_MAX: Duration = Duration::from_secs(120);
-const PAUSE_MILLIS_MIN: u64 = 100;
-const PAUSE_MILLIS_MAX: u64 = 4_000;
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(8));
 const NOTICE_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) fn open(target: &str, location: &Location) -> Result<Arc<dyn ObjectStore>, Error> {
@@ -158,7 +157,7 @@ impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
-        let (began, mut pause_millis) = (Instant::now(), PAUSE_MILLIS_MIN);
+        let (began, mut backoff) = (Instant::now(), BACKOFF);
         loop {
             let response = self.send(head.clone(), body.clone()).await?;
             let status = response.status();
@@ -175,12 +174,7 @@ impl HttpService for Client {
                     THROTTLING_MAX.as_secs()
                 ));
             }
-            // Parallel reads must not all return at the same moment.
-            sleep(Duration::from_millis(
-                pause_millis + random::below(pause_millis),
-            ))
-            .await;
-            pause_millis = (2 * pause_millis).min(PAUSE_MILLIS_MAX);
+            backoff.wait().await;
         }
     }
 }

@@ -20,6 +20,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt as _};
 use prost::Message;
 use quorate_proto as pb;
+use quorate_util::Backoff;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Streaming};
@@ -31,7 +32,6 @@ pub use scan::Scan;
 pub use settings::{Login, Settings};
 pub use watch::Watch;
 
-use crate::backoff::Backoff;
 use crate::grpc::GrpcClient;
 use crate::headers::{CONFIRMS_SAVE, MOVE_EPOCH};
 use crate::pin::FRESH_FOR;
@@ -41,8 +41,7 @@ use crate::tls_fault::TlsFault;
 /// delays its handshakes for longer than this.
 const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
-const PAUSE_MIN: Duration = Duration::from_millis(25);
-const PAUSE_MAX: Duration = Duration::from_millis(400);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(400));
 
 /// An encoded response, with the connection on which it has arrived.
 type Received = (GrpcClient, Bytes);
@@ -283,7 +282,7 @@ impl Client {
         F: Future<Output = Result<T, CallError>>,
     {
         let deadline = Instant::now() + self.settings.total_timeout;
-        let (mut pause, mut cause) = (PAUSE_MIN, "no endpoint responded".to_owned());
+        let (mut backoff, mut cause) = (BACKOFF, "no endpoint responded".to_owned());
         // A denied call may get one more try: authentication may have been enabled since the login.
         let mut may_log_in = self.settings.logs_in_when_denied && !self.settings.logins.is_empty();
         while let Ok(session) = timeout_at(deadline, self.session(kind)).await {
@@ -326,11 +325,11 @@ impl Client {
                 return Err(error);
             }
             cause = error.message;
+            let pause = backoff.next_pause();
             if Instant::now() + pause >= deadline {
                 break;
             }
             sleep(pause).await;
-            pause = PAUSE_MAX.min(2 * pause);
         }
         Err(CallError::timed_out(&cause))
     }

@@ -3,11 +3,11 @@
 use futures_util::stream;
 use quorate_proto as pb;
 use quorate_proto::watch_request::RequestUnion;
+use quorate_util::Backoff;
 use tokio::sync::mpsc;
 use tonic::{Code, Streaming};
 
 use super::{CallError, Client, ErrorKind, Session};
-use crate::backoff::Backoff;
 
 const QUIET_FAILURES: u32 = 4;
 

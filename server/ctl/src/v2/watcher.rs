@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use http::Method;
 use http_body_util::BodyExt as _;
-use quorate_client::{Backoff, ResumingWatch, WatchUpdate, etcd_index, event_stream};
+use quorate_client::{ResumingWatch, WatchUpdate, etcd_index, event_stream};
+use quorate_util::Backoff;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

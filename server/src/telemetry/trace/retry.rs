@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use prost::Message;
 use prost_reflect::prost_types::{self, Any};
-use quorate_util::random;
+use quorate_util::Backoff;
 use tonic::{Code, Status};
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 
 /// `google.rpc.Status`, without its code and message.
 #[derive(Message)]
@@ -32,8 +34,7 @@ pub(super) fn pause(status: &Status, failures: u32) -> Option<Duration> {
             | Code::Unavailable
             | Code::DataLoss
     ) || status.code() == Code::ResourceExhausted && requested.is_some();
-    let millis = 500 << failures.min(4);
-    let backoff = Duration::from_millis(millis + random::below(millis));
+    let backoff = BACKOFF.after(failures).next_jittered();
     is_temporary.then(|| backoff.max(requested.unwrap_or_default()))
 }
 

@@ -34,6 +34,8 @@ mod session;
 
 use std::time::Duration;
 
+use quorate_util::Backoff;
+
 pub use driver::{Clock, Members, run};
 pub use report::Status;
 
@@ -56,7 +58,9 @@ pub struct Settings {
 impl Settings {
     fn pause(&self, failures: u32, limit: Duration) -> Duration {
         let first = self.interval.min(Duration::from_secs(1));
-        limit.min(first * (1 << failures.saturating_sub(1).min(16)))
+        Backoff::new(first, limit)
+            .after(failures.saturating_sub(1))
+            .next_pause()
     }
 }
 
