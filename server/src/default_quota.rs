@@ -4,10 +4,9 @@
 //! cluster that worked could refuse writes. Each data directory therefore records the default at
 //! its first start, and the member enforces at least that.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::io::{ErrorKind, Write as _};
+use std::path::PathBuf;
 
 use quorate_runtime::DirectoryState;
 use quorate_util::{files, memory};
@@ -79,19 +78,10 @@ impl DefaultQuota {
         let Some(path) = &self.unwritten else {
             return;
         };
-        match write_atomically(path, self.bytes) {
+        let line = format!("{}\n", self.bytes);
+        match files::replace(path, 0o600, |file| file.write_all(line.as_bytes())) {
             Ok(()) => self.unwritten = None,
             Err(error) => warn!(path = %path.display(), %error, "cannot record the default quota"),
         }
     }
-}
-
-fn write_atomically(path: &Path, bytes: u64) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut options = File::options();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options.open(&new)?;
-    file.write_all(format!("{bytes}\n").as_bytes())?;
-    file.sync_all()?;
-    files::rename(&new, path)
 }

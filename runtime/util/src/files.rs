@@ -60,6 +60,24 @@ pub fn exists(path: &Path) -> io::Result<bool> {
     }
 }
 
+/// Creates or replaces a file, so that a crash leaves either the old contents or all of the new.
+/// `write` fills the temporary file `NAME.new`, which is created with the permissions `mode`. That
+/// name is fixed so that crashes do not pile up files, so only one writer may use a `path`.
+pub fn replace(
+    path: &Path,
+    mode: u32,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut new = path.as_os_str().to_owned();
+    new.push(".new");
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(mode);
+    let mut file = options.open(&new)?;
+    write(&mut file)?;
+    file.sync_all()?;
+    rename(new.as_ref(), path)
+}
+
 /// Renames within one directory, durably.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
@@ -83,4 +101,36 @@ pub fn raise_limit() -> usize {
         limit.current
     };
     in_effect.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_replaced_whole_or_not_at_all() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key.pem");
+        for (text, fails, expected) in [
+            ("first", false, "first"),
+            ("unfinished", true, "first"),
+            ("last", false, "last"),
+        ] {
+            let result = replace(&path, 0o600, |file| {
+                file.write_all(text.as_bytes())?;
+                match fails {
+                    true => Err(ErrorKind::StorageFull.into()),
+                    false => Ok(()),
+                }
+            });
+            assert_eq!(result.is_err(), fails, "{text}");
+            assert_eq!(fs::read_to_string(&path).unwrap(), expected);
+            assert_eq!(path.with_extension("pem.new").exists(), fails, "{text}");
+        }
+        let mode = fs::metadata(&path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+    }
 }

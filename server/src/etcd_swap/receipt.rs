@@ -8,7 +8,7 @@
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -67,20 +67,16 @@ impl Receipt {
     }
 
     pub(super) fn store(directory: &Path, name: &str, etcd: Option<Fingerprint>) -> io::Result<()> {
-        let new = directory.join(format!("{name}.new"));
-        let mut options = File::options();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(&new)?;
-        let written = Stamp::of(&file.metadata()?)?;
-        file.write_all(&serde_json::to_vec(&Self {
-            etcd,
-            written,
-            kept_time: true,
-            kept_inode: true,
-        })?)?;
-        file.set_modified(UNIX_EPOCH + written.modified)?;
-        file.sync_all()?;
-        files::rename(&new, &directory.join(name))
+        files::replace(&directory.join(name), 0o600, |file| {
+            let written = Stamp::of(&file.metadata()?)?;
+            file.write_all(&serde_json::to_vec(&Self {
+                etcd,
+                written,
+                kept_time: true,
+                kept_inode: true,
+            })?)?;
+            file.set_modified(UNIX_EPOCH + written.modified)
+        })
     }
 
     /// Whether `found` is the recorded data, or was copied together with this receipt.

@@ -1,7 +1,7 @@
 //! Finds members from flags, DNS and the saved list, then keeps the list current by asking them.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use http::Method;
 use quorate_client::ApiClient;
 use quorate_client::members::{self, MemberUrls};
 use quorate_runtime::LogThrottle;
+use quorate_util::files;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -232,10 +233,8 @@ async fn fetch_members(client: &ApiClient, url: &str) -> Result<ListedMembers, S
 fn write(path: &Path, urls: &MemberUrls) -> io::Result<()> {
     let directory = path.parent().expect("a file in a directory");
     fs::create_dir_all(directory)?;
-    let new = path.with_extension("new");
-    fs::write(&new, serde_json::to_vec(urls)?)?;
-    fs::File::open(&new)?.sync_all()?;
-    quorate_util::files::rename(&new, path)?;
+    let text = serde_json::to_vec(urls)?;
+    files::replace(path, 0o666, |file| file.write_all(&text))?;
     info!(path = %path.display(), members = ?urls.clients, "saved the member list");
     Ok(())
 }

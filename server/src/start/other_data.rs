@@ -1,6 +1,6 @@
 //! Looks for a member's earlier data outside its data directory.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf, absolute};
@@ -72,11 +72,8 @@ fn add_line(path: &Path, line: &[u8]) -> io::Result<()> {
     if text.split(|&it| it == b'\n').any(|it| it == line) {
         return Ok(());
     }
-    let new = path.with_extension("data-dir.new");
-    let mut file = File::create(&new)?;
-    file.write_all(&[line, b"\n", &text].concat())?;
-    file.sync_all()?;
-    files::rename(&new, path)
+    let text = [line, b"\n", &text].concat();
+    files::replace(path, 0o666, |file| file.write_all(&text))
 }
 
 fn contents(bypassed: &Bypassed) -> Option<OtherKind> {

@@ -2,7 +2,7 @@
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_util::files;
@@ -63,13 +63,7 @@ fn generate(hosts: &[ServerName<'_>]) -> Result<(String, String), rcgen::Error> 
 }
 
 fn write(path: &Path, text: &str) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut options = File::options();
-    let options = options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options.open(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    files::rename(&new, path)
+    files::replace(path, 0o600, |file| file.write_all(text.as_bytes()))
 }
 
 #[cfg(test)]
