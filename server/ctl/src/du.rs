@@ -12,6 +12,7 @@ use http_body_util::BodyExt as _;
 use quorate_client::ResponseBody;
 use quorate_core::store::backup::Record;
 use quorate_health::usage::{Breakdown, Entry, Space, SpaceQuery, Tally};
+use quorate_util::text::{byte_size, counted};
 use tokio::time::timeout;
 
 use crate::atomic_file::in_file;
@@ -19,7 +20,7 @@ use crate::client::{Client, Request};
 use crate::error::{Error, Result};
 use crate::limit;
 use crate::options::Options;
-use crate::output::{self, counted, errln, outln, printable};
+use crate::output::{self, errln, outln, printable};
 use crate::snapshot::input::Input;
 
 const KEYS_SHOWN: usize = 5;
@@ -133,13 +134,10 @@ fn of_file(path: &Path, query: SpaceQuery) -> Result<Space> {
 fn print(space: &Space) {
     let (keys, size) = (
         counted(space.keys.count, "key"),
-        output::bytes(space.keys.bytes),
+        byte_size(space.keys.bytes),
     );
     match space.quota_bytes {
-        Some(quota) => outln!(
-            "Keys: {size} in {keys}; the quota is {}",
-            output::bytes(quota)
-        ),
+        Some(quota) => outln!("Keys: {size} in {keys}; the quota is {}", byte_size(quota)),
         None => outln!("Keys: {size} in {keys}"),
     }
     print_tables(&space.keys, "KEYS", "LARGEST KEYS");
@@ -149,7 +147,7 @@ fn print(space: &Space) {
     }
     if let Some(history) = &space.history {
         let about = if history.is_estimate { "about " } else { "" };
-        let (changes, size) = (history.changes.count, output::bytes(history.changes.bytes));
+        let (changes, size) = (history.changes.count, byte_size(history.changes.bytes));
         outln!("\nHistory: {about}{size} in {}", counted(changes, "change"));
         print_tables(&history.changes, "CHANGES", "BUSIEST KEYS");
     }
@@ -162,7 +160,7 @@ fn print_tables(all: &Breakdown, unit: &str, keys_heading: &str) {
     let row = |entry: &Entry| {
         let share = format!("{:.0}%", 100.0 * entry.bytes as f64 / all.bytes as f64);
         vec![
-            output::bytes(entry.bytes),
+            byte_size(entry.bytes),
             share,
             entry.count.to_string(),
             entry.name.clone(),

@@ -2,8 +2,9 @@
 
 use std::io::{self, BufRead as _, Read as _};
 
+use quorate_util::text::byte_size;
+
 use crate::error::{Error, Result};
-use crate::output;
 
 /// Far more than any password or answer to a question.
 const LINE_BYTES_MAX: u64 = 64 << 10;
@@ -28,7 +29,7 @@ pub(crate) fn short_line() -> Result<Option<String>> {
     if input.limit() == 0 {
         return Err(Error::new(format!(
             "the line on standard input exceeds {}; expected a password or an answer",
-            output::bytes(LINE_BYTES_MAX)
+            byte_size(LINE_BYTES_MAX)
         )));
     }
     Ok(line.transpose()?)
@@ -37,6 +38,6 @@ pub(crate) fn short_line() -> Result<Option<String>> {
 pub(crate) fn too_large(bytes_max: u64) -> Error {
     Error::new(format!(
         "standard input exceeds {}, which is too large for one request; split it",
-        output::bytes(bytes_max)
+        byte_size(bytes_max)
     ))
 }

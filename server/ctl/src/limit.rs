@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use quorate_config::ambiguous::pattern;
 use quorate_health::usage::RuleUse;
+use quorate_util::text::byte_size;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, json};
 
@@ -176,8 +177,8 @@ pub(crate) fn print(rules: &[RuleUse]) {
     let columns: [Column; 8] = [
         ("ID", |it| Some(it.id.to_string())),
         ("SIZE", |it| {
-            let used = or_unknown(it.used_bytes.map(output::bytes));
-            Some(format!("{used} / {}", output::bytes(it.bytes?)))
+            let used = or_unknown(it.used_bytes.map(byte_size));
+            Some(format!("{used} / {}", byte_size(it.bytes?)))
         }),
         ("KEYS", |it| {
             let used = or_unknown(it.used_keys.map(|keys| keys.to_string()));
@@ -189,8 +190,8 @@ pub(crate) fn print(rules: &[RuleUse]) {
         }),
         ("BYTES/S", |it| {
             #[expect(clippy::cast_possible_truncation, reason = "whole bytes are enough")]
-            let used = output::bytes(it.used_bytes_per_second as u64);
-            Some(format!("{used} / {}", output::bytes(it.bytes_per_second?)))
+            let used = byte_size(it.used_bytes_per_second as u64);
+            Some(format!("{used} / {}", byte_size(it.bytes_per_second?)))
         }),
         ("WAITING", |it| {
             (it.waiting > 0).then(|| it.waiting.to_string())

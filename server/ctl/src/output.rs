@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::LazyLock;
 use std::{fmt, process};
 
-use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
 /// Like `println!`, but exits instead of panicking when stdout is closed.
@@ -159,25 +159,13 @@ pub(crate) fn escape_invalid(bytes: &[u8]) -> String {
     escaped
 }
 
-/// Quotes text for a shell or a systemd environment file.
+/// Quotes the value of a variable, in the form that both a shell and systemd read from a file.
 pub(crate) fn double_quoted(text: &str) -> String {
     let mut text = text.to_owned();
     for special in ['\\', '"', '$', '`'] {
         text = text.replace(special, &format!("\\{special}"));
     }
     format!("\"{text}\"")
-}
-
-pub(crate) fn bytes(count: u64) -> String {
-    HumanBytes(count).to_string()
-}
-
-pub(crate) fn counted(count: impl fmt::Display, noun: &str) -> String {
-    match (count.to_string(), noun.strip_suffix("ry")) {
-        (count, _) if count == "1" => format!("1 {noun}"),
-        (count, Some(stem)) => format!("{count} {stem}ries"),
-        (count, None) => format!("{count} {noun}s"),
-    }
 }
 
 /// A progress bar that counts bytes. It is drawn only if stderr is a terminal.
@@ -209,13 +197,6 @@ fn progress(label: &str, total: Option<u64>, template: &str) -> ProgressBar {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_count_of_one_is_singular() {
-        let keys = [0, 1, 11].map(|count| counted(count, "key"));
-        assert_eq!(keys, ["0 keys", "1 key", "11 keys"]);
-        assert_eq!(counted(2, "directory"), "2 directories");
-    }
 
     #[test]
     fn stored_text_is_inert_in_terminals_and_shells() {

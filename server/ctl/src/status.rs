@@ -1,6 +1,7 @@
 //! `status`: one line per member, and how many of them the health checks find healthy.
 
 use quorate_health::findings::{Finding, Severity, assess, tolerance};
+use quorate_util::text::byte_size;
 use serde_json::json;
 
 use crate::client::Client;
@@ -97,12 +98,12 @@ fn row(survey: &Survey, report: &Report) -> Vec<String> {
         .map_or_else(unknown, |lag| lag.to_string());
     let mut row = vec![member.name.clone(), member.id.clone(), role.to_owned(), lag];
     if let Some(status) = report.status() {
-        let free = status.disk_free_bytes.map_or_else(unknown, output::bytes);
+        let free = status.disk_free_bytes.map_or_else(unknown, byte_size);
         row.extend([
             status.term.to_string(),
             status.applied.to_string(),
             status.keys.to_string(),
-            output::bytes(status.data_bytes),
+            byte_size(status.data_bytes),
             if status.disk_full {
                 "full".to_owned()
             } else {

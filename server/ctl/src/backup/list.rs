@@ -1,6 +1,7 @@
 //! `backup list` and `backup verify`.
 
 use quorate_backup::archive::{Archive, Catalog, Mark, Setback, time_text};
+use quorate_util::text::{byte_size, counted};
 use serde_json::{Value, json};
 
 use super::Source;
@@ -125,9 +126,9 @@ fn print(reports: &[Report], is_verified: bool) {
         outln!(
             "\n{}: {} and {}, {}{checked}",
             catalog.timeline,
-            output::counted(fulls, "full backup"),
-            output::counted(objects - fulls, "log object"),
-            output::bytes(bytes(catalog))
+            counted(fulls, "full backup"),
+            counted(objects - fulls, "log object"),
+            byte_size(bytes(catalog))
         );
         for problem in &report.problems {
             outln!("Problem: {problem}");

@@ -2,6 +2,8 @@
 
 use std::env;
 
+use quorate_util::text::shell_word;
+
 use super::filter::KeyFilter;
 use super::pages::{Next, Pages};
 use crate::client::Client;
@@ -69,10 +71,8 @@ pub(super) fn command_line(points: &str) -> String {
 
 /// Quotes a word for a shell. The result has only visible characters.
 fn quote(word: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"%+,-./:=@_".contains(byte);
     match str::from_utf8(word) {
-        Ok(text) if !word.is_empty() && word.iter().all(is_plain) => text.to_owned(),
-        Ok(text) if printable(text) == text => format!("'{}'", text.replace('\'', r"'\''")),
+        Ok(text) if printable(text) == text => shell_word(text),
         Ok(_) | Err(_) => {
             // A shell that lacks this form would take `\'` for its end.
             let escaped = word.escape_ascii().to_string().replace(r"\'", r"\x27");

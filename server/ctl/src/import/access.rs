@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use quorate_backup::tree::Tree;
 use quorate_core::store::{Access, Auth, NodeKinds, Path, hidden};
+use quorate_util::text::counted;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -87,7 +88,7 @@ impl AccessCheck {
         }
         let mut listed: Vec<_> = findings.values().take(FINDINGS_MAX).cloned().collect();
         if findings.len() > FINDINGS_MAX {
-            listed.push(output::counted(findings.len() - FINDINGS_MAX, "more user"));
+            listed.push(counted(findings.len() - FINDINGS_MAX, "more user"));
         }
         Err(Error::new(format!(
             "the import would widen access: unlike in the source, {}. First {}; {OVERRIDE}",

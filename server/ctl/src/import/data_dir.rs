@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use quorate_backup::etcd::{self, ReadOptions, Stores};
+use quorate_util::text::shell_word;
 
 use crate::atomic_file::{AtomicFile, in_file};
 use crate::error::{Error, Result};
@@ -77,7 +78,7 @@ impl Conversion {
             return Ok(summary);
         }
         file.commit()?;
-        let name = output::double_quoted(&path.to_string_lossy());
+        let name = shell_word(&path.to_string_lossy());
         errln!("Wrote and verified {name}. Next: quoratectl snapshot restore {name}");
         Ok(summary)
     }

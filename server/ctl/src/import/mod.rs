@@ -26,6 +26,7 @@ use plan::{Clock, Plan};
 use quorate_backup::tree::{self, Keys, Protection, Tree, in_order_index};
 use quorate_client::v3::Subtree;
 use quorate_core::store::Path;
+use quorate_util::text::counted;
 use serde_json::json;
 use target::{Target, name_some};
 
@@ -355,8 +356,8 @@ fn print_result(nodes: &Tree, v3_keys: usize, options: &Options) {
     if options.is_json() {
         output::json(&json!({ "keys": keys, "directories": directories }));
     } else {
-        let keys = output::counted(keys, "key");
-        let directories = output::counted(directories, "directory");
+        let keys = counted(keys, "key");
+        let directories = counted(directories, "directory");
         outln!("Imported and verified {keys} and {directories}");
     }
 }

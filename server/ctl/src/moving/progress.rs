@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use quorate_util::text::counted;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
@@ -13,7 +14,6 @@ use super::copy::Copier;
 use super::findings::Findings;
 use super::plan::Side;
 use super::stores::Stores;
-use crate::output::counted;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -8,6 +8,7 @@ use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use quorate_health::findings::samples;
 use quorate_health::status::MemberStatus;
 use quorate_proto as pb;
+use quorate_util::text::counted;
 use tokio::time::{sleep, timeout};
 
 use super::copy::Copier;
@@ -20,7 +21,6 @@ use super::stores::{Stores, alarms, is_compacted, is_fenced, is_stopped};
 use crate::client::{Client, Request};
 use crate::error::{Error, Result};
 use crate::follower::{name_keys, policy, users};
-use crate::output::counted;
 use crate::policy::Policy;
 
 /// A copy that needs longer to get the primary's current revision lags.

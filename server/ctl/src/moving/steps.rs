@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use quorate_util::text::counted;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
 
@@ -13,7 +14,6 @@ use super::renewal::Renewal;
 use super::stores::Stores;
 use crate::error::{Error, Result};
 use crate::follower::name_keys;
-use crate::output::counted;
 
 /// A switch is undone unless it takes effect this soon after the proxies begin to hold.
 const HOLD_MAX: Duration = Duration::from_secs(2);

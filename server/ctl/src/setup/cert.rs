@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use quorate_core::start::Permit;
 use quorate_runtime::tls::PemFile;
+use quorate_util::text::counted;
 
 use super::authority::{self, Certificate, SERVER};
 use super::directory::Directory;
@@ -18,7 +19,7 @@ use super::update::{Purpose, Update, record_current};
 use crate::atomic_file::in_file;
 use crate::error::{Error, Result};
 use crate::options::Options;
-use crate::output::{counted, warn_escaped};
+use crate::output::warn_escaped;
 
 const COPY: &str =
     "Copy the files of each folder to its member or client; no member needs a restart.";

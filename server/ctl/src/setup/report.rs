@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_util::text::shell_word;
 use serde_json::json;
 use time::OffsetDateTime;
 
@@ -12,7 +13,7 @@ use super::member::Member;
 use super::settings::Settings;
 use crate::error::Result;
 use crate::options::Options;
-use crate::output::{self, double_quoted, outln, printable_lines};
+use crate::output::{self, outln, printable_lines};
 
 pub(super) const START: &str = "\
 Start it in that folder:
@@ -110,11 +111,5 @@ pub(super) fn placement(directory: &Directory, member: &Member, settings: &Setti
 
 /// A path in the directory, as a word for a shell.
 pub(super) fn quoted(directory: &Directory, name: &str) -> String {
-    let path = directory.path.join(name).display().to_string();
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
-    if path.chars().all(is_plain) {
-        path
-    } else {
-        double_quoted(&path)
-    }
+    shell_word(&directory.path.join(name).to_string_lossy())
 }

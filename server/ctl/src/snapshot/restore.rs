@@ -17,6 +17,7 @@ use quorate_backup::format::Contents;
 use quorate_config::{self as config, Invocation};
 use quorate_core::store::backup::{Record, safe_index};
 use quorate_runtime::RestoreOptions;
+use quorate_util::text::counted;
 use serde_json::json;
 
 use super::configuration::Configuration;
@@ -175,7 +176,7 @@ impl Restore {
         if options.is_json() {
             output::json(&json!({ "dataDir": data_dir, "keys": keys, "index": index }));
         } else {
-            let keys = output::counted(keys, "key");
+            let keys = counted(keys, "key");
             if self.for_move.is_some() {
                 outln!(
                     "Restored {keys} to {data_dir}, as a read-only copy of etcd at revision \

@@ -8,6 +8,7 @@ use quorate_backup::format::{self, Header, Reader};
 use quorate_core::store::backup::Record;
 use quorate_core::store::hidden;
 use quorate_util::dates::rfc3339;
+use quorate_util::text::{byte_size, counted};
 use serde::Serialize;
 
 use super::input::{Input, InputFile};
@@ -152,11 +153,11 @@ impl Summary {
         outln!("Leases:       {}", self.leases);
         outln!(
             "Auth:         {auth}, {}, {}",
-            output::counted(self.users, "user"),
-            output::counted(self.roles, "role")
+            counted(self.users, "user"),
+            counted(self.roles, "role")
         );
         outln!("Format:       {}", self.format);
-        outln!("Size:         {}", output::bytes(self.bytes));
+        outln!("Size:         {}", byte_size(self.bytes));
         outln!("Checksum:     {}", self.sha256);
     }
 }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crossterm::style::Attribute::{self, Bold, Reset, Reverse};
+use quorate_util::text::counted;
 
 use super::cluster::Cluster;
 use super::tables::{self, Grid, Table};
 use super::view::View;
-use crate::output::counted;
 
 /// The status, the title, the headings and the hints.
 const FIXED_LINES: usize = 4;

@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 
 use clap::ValueEnum;
 use quorate_health::usage::{Row, RuleUse};
+use quorate_util::text::{counted, in_binary_unit};
 
 use super::cluster::{Cluster, MemberLoad};
-use crate::output::{self, counted, printable};
+use crate::output::{self, printable};
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Table {
@@ -266,7 +267,6 @@ fn millis(value: Option<f64>) -> String {
 }
 
 fn size(bytes: f64) -> String {
-    let units = [("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)].into_iter();
-    let mut sizes = units.map(|(unit, shift)| (bytes / f64::from(1_u32 << shift), unit));
-    or_dash((sizes.find(|it| it.0 >= 1.0)).map(|(size, unit)| format!("{}{unit}", rate(size))))
+    let (number, unit) = in_binary_unit(bytes);
+    or_dash((bytes >= 1.0).then(|| format!("{}{unit}", rate(number))))
 }

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use quorate_util::text::counted;
 use serde::Serialize;
 use serde_json::json;
 
@@ -164,5 +165,5 @@ impl Report {
 }
 
 pub(super) fn keys(count: usize) -> String {
-    output::counted(count, "key")
+    counted(count, "key")
 }

@@ -1,8 +1,9 @@
 //! Checks who may read and write without credentials.
 
+use quorate_util::text::{counted, shell_word};
+
 use super::finding::{Advice, Finding};
 use super::survey::Survey;
-use super::text::{counted, quoted};
 use crate::status::MemberStatus;
 
 pub(super) fn check(survey: &Survey) -> Option<Finding> {
@@ -71,7 +72,7 @@ fn guests(status: &MemberStatus) -> Finding {
             grants.push(format!("{access} {path}"));
             commands.push(format!(
                 "`quoratectl --api v2 role revoke guest --{access} --path {}`",
-                quoted(path)
+                shell_word(path)
             ));
         }
     }

@@ -1,8 +1,9 @@
 //! Names what has made a cluster slow in the last minute: a disk, a client, the CPU or a link.
 
+use quorate_util::text::counted;
+
 use super::finding::{Advice, Finding};
 use super::survey::{Member, Survey};
-use super::text::counted;
 use crate::usage::{Report, Row, Summary};
 
 /// A member is slow if this many key requests, and one in twenty, took 128 ms or more.

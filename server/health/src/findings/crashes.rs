@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use quorate_config::logging::WINDOW;
+use quorate_util::text::counted;
 
 use super::finding::{Finding, Note, Remedy};
 use super::survey::Survey;
-use super::text::counted;
 use crate::status::MemberStatus;
 
 /// Fewer in ten minutes may be a power cut, or a supervisor that kills instead of stopping.

@@ -1,10 +1,11 @@
 //! Checks the operator's rules. Each affects only its prefix or user, so no member is unhealthy.
 
+use quorate_util::text::{byte_size, counted};
+
 use super::finding::{Advice, Finding, Note, Remedy};
 use super::series::{Selector, all, label, one_of, only, select};
 use super::signals::{REFUSED_BY_RULES, SHARE_EVENTS_MIN};
 use super::survey::{Report, Survey};
-use super::text::{bytes, counted};
 use crate::usage::RuleUse;
 
 const ADMITTED: Selector = only("quorate_rule_admitted_total", &[one_of("unit", &["calls"])]);
@@ -98,7 +99,9 @@ fn nearly_full(rule: &RuleUse) -> Option<Finding> {
     let by_size = rule.used_bytes.zip(rule.bytes).filter(is_near);
     let by_count = rule.used_keys.zip(rule.keys).filter(is_near);
     let usage = match (by_size, by_count) {
-        (Some((used, quota)), _) => format!("{} of its {} quota", bytes(used), bytes(quota)),
+        (Some((used, quota)), _) => {
+            format!("{} of its {} quota", byte_size(used), byte_size(quota))
+        }
         (None, Some((used, quota))) => format!("{used} of its {}", counted(quota, "key")),
         (None, None) => return None,
     };

@@ -1,9 +1,11 @@
 //! Checks of one member's resources: disk space, quota, fsync and certificates.
 
+use quorate_util::text::{byte_size, counted};
+
 use super::finding::{Advice, Finding};
 use super::series::{increases, samples};
 use super::survey::{Report, State, Survey};
-use super::text::{bytes, counted, time_left};
+use super::text::time_left;
 use crate::status::{MemberStatus, Validity};
 
 /// A disk with less free space counts as full. The member itself notices only when it has used up
@@ -68,7 +70,7 @@ fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Finding {
         let cause = format!("the file system of {name} did not report its free space");
         return Finding::unknown("disk", cause, Advice::ChangeDisk.with("check that disk"));
     };
-    let space = format!("{} of {} free", bytes(free), bytes(total));
+    let space = format!("{} of {} free", byte_size(free), byte_size(total));
     let cause = format!("the {disk} of {name} is nearly full: {space}");
     if free < FULL_BELOW_BYTES {
         Finding::failure("disk", cause, fix).unhealthy()
@@ -94,7 +96,11 @@ fn quota(name: &str, status: &MemberStatus, metrics: &str) -> Option<Finding> {
     let value = |name| samples(metrics, name).next().map_or(0, |(_, value)| value);
     let quota = value("etcd_server_quota_backend_bytes");
     let used = value("quorate_live_bytes");
-    let usage = format!("{name} uses {} of its {} quota", bytes(used), bytes(quota));
+    let usage = format!(
+        "{name} uses {} of its {} quota",
+        byte_size(used),
+        byte_size(quota)
+    );
     let fix = "delete keys, or raise --quota-backend-bytes";
     let is_nearly_full = quota > 0 && used >= quota / 10 * 9;
     if status.quota_exceeded || quota > 0 && used > quota {

@@ -1,16 +1,6 @@
-//! Formats the numbers and names in findings.
+//! Formats the durations in findings, rounded down to one unit.
 
-pub(super) fn bytes(count: u64) -> String {
-    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    match units.into_iter().find(|(_, shift)| count >> shift > 0) {
-        Some((unit, shift)) => format!("{:.2} {unit}", count as f64 / (1_u64 << shift) as f64),
-        None => format!("{count} B"),
-    }
-}
-
-pub(super) fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
+use quorate_util::text::counted;
 
 pub(super) fn duration(seconds: u64) -> String {
     match seconds {
@@ -25,8 +15,4 @@ pub(super) fn time_left(seconds: u64) -> String {
         0 => duration(seconds),
         days => counted(days, "day"),
     }
-}
-
-pub(super) fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
+use quorate_util::text::counted;
 use serde::Serialize;
 
 use super::finding::{Finding, Note, Remedy, Severity};
 use super::survey::{Report, State, Survey};
-use super::text::counted;
 
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -4,11 +4,11 @@
 use std::path::Path;
 
 use quorate_runtime::tls::PemFile;
+use quorate_util::text::counted;
 
 use super::finding::{Finding, Note, Remedy};
 use super::settings::difference;
 use super::survey::{Member, Survey};
-use super::text::counted;
 use crate::status::{MemberStatus, Trust};
 
 pub(super) const CHANGE_RUNBOOK: &str = "docs/security.md#change-the-cas";

@@ -13,6 +13,7 @@ use plan::Plan;
 use quorate_client::v3::ErrorKind;
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_proto as pb;
+use quorate_util::text::counted;
 use serde_json::json;
 
 use super::Import;
@@ -94,8 +95,8 @@ impl Import {
         if options.is_json() {
             output::json(&json!({ "keys": keys, "leases": leases, "revision": revision }));
         } else {
-            let keys = output::counted(keys, "key");
-            let leases = output::counted(leases, "lease");
+            let keys = counted(keys, "key");
+            let leases = counted(leases, "lease");
             outln!("Imported and verified {keys} and {leases} at revision {revision}");
         }
         Ok(())

@@ -3,13 +3,14 @@
 use prost::Message as _;
 use quorate_health::status::MemberStatus;
 use quorate_proto as pb;
+use quorate_util::text::counted;
 
 use crate::client::{Client, Request};
 use crate::error::{Error, Result};
 use crate::follower::activity::{Activity, open_calls};
 use crate::follower::cluster::Cluster;
 use crate::follower::name_keys;
-use crate::output::{counted, errln};
+use crate::output::errln;
 
 /// How far a member lets an import's request exceed `--max-request-bytes`.
 const METADATA_BYTES: usize = 128;

@@ -7,6 +7,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use quorate_client::v3::KeyRange;
 use quorate_proto as pb;
+use quorate_util::text::{byte_size, counted};
 use serde_json::json;
 
 use super::Snapshot;
@@ -112,7 +113,7 @@ impl<'a> Plan<'a> {
                 Error::new(format!(
                     "cannot write {} starting at {}: {error}. Fix the cause and run the import \
                      again to resume",
-                    output::bytes(bytes as u64),
+                    byte_size(bytes as u64),
                     name_keys([&first.key]).unwrap_or_default()
                 ))
             })?;
@@ -167,7 +168,7 @@ impl<'a> Plan<'a> {
             "Dry run at revision {revision}: {} to write, {} to delete, {} to grant",
             writes.len(),
             deletes.len(),
-            output::counted(grants.len(), "lease")
+            counted(grants.len(), "lease")
         );
     }
 }

@@ -10,6 +10,7 @@ use quorate_client::v3::put_request;
 use quorate_config::review::memory_for;
 use quorate_core::store::v3::KEY_BYTES_MAX;
 use quorate_core::store::{Auth, User};
+use quorate_util::text::{byte_size, counted};
 use tokio::task::spawn_blocking;
 
 use super::settings::{Limits, REQUEST_BYTES_MAX};
@@ -17,7 +18,6 @@ use crate::error::{Error, Result};
 use crate::follower::cluster::Cluster;
 use crate::follower::{name_keys, snapshot};
 use crate::moving::findings::Findings;
-use crate::output::{bytes, counted};
 
 /// With a shorter lease, even a quick restart of `move run` can end the way back.
 const COMFORTABLE_TTL: i64 = 10;
@@ -91,7 +91,10 @@ fn check_sizes(
         );
     }
     let Some(names) = name_keys(large) else {
-        found.ok("values", format!("the largest put has {}", bytes(largest)));
+        found.ok(
+            "values",
+            format!("the largest put has {}", byte_size(largest)),
+        );
         return Ok(());
     };
     let raise = format!("give quorate etcd's --max-request-bytes, and at least {largest}");
@@ -111,7 +114,7 @@ fn check_space(inventory: &Inventory, limits: Limits, found: &mut Findings) {
     let live = inventory.live_bytes;
     let size = format!(
         "quorate counts {} for {}",
-        bytes(live),
+        byte_size(live),
         counted(inventory.keys, "key")
     );
     let fix = format!("give quorate --quota-backend-bytes={} or more", 2 * live);
@@ -119,7 +122,7 @@ fn check_space(inventory: &Inventory, limits: Limits, found: &mut Findings) {
         Some(quota) if live > quota => {
             found.fail(
                 "quota",
-                format!("{size}, above etcd's quota of {}", bytes(quota)),
+                format!("{size}, above etcd's quota of {}", byte_size(quota)),
                 &fix,
             );
         }
@@ -137,7 +140,7 @@ fn check_space(inventory: &Inventory, limits: Limits, found: &mut Findings) {
     let needed = memory_for(resident).unwrap_or(3 * resident);
     let message = format!(
         "each member holds all data in memory, and needs {}",
-        bytes(needed)
+        byte_size(needed)
     );
     match Some(needed) == memory_for(0) {
         true => found.ok("memory", message),

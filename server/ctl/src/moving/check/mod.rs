@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_proto as pb;
+use quorate_util::text::counted;
 
 use super::findings::Findings;
 use super::stores::{advise, alarms};
@@ -16,7 +17,7 @@ use crate::follower::activity::Activity;
 use crate::follower::cluster::Cluster;
 use crate::follower::credentials::SourceCredentials;
 use crate::options::Options;
-use crate::output::{counted, errln};
+use crate::output::errln;
 
 #[derive(Args)]
 pub(crate) struct Check {

@@ -5,12 +5,14 @@ mod table;
 
 use std::collections::BTreeSet;
 
+use quorate_util::text::counted;
+
 use super::finding::{Advice, Finding, Remedy, Severity};
 use super::limits::RULE_COUNTERS;
 use super::resources::FSYNC_BUCKETS;
 use super::series::{Matcher, Selector, all, label, one_of, only, select};
 use super::survey::{Report, Survey};
-use super::text::{counted, duration};
+use super::text::duration;
 use crate::status::MemberStatus;
 pub use prometheus::alert_rules;
 use table::SIGNALS;

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use quorate_client::v3::ErrorKind;
 use quorate_proto as pb;
+use quorate_util::text::counted;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -101,8 +102,8 @@ pub(super) async fn run(
             &json!({ "keys": keys, "leases": leases, "revision": revision, "undone": undone }),
         );
     } else {
-        let keys = output::counted(keys, "key");
-        let leases = output::counted(leases, "lease");
+        let keys = counted(keys, "key");
+        let leases = counted(leases, "lease");
         outln!("Imported and verified {keys} and {leases} at revision {revision}");
     }
     Ok(())
@@ -249,7 +250,7 @@ impl Follower<'_> {
             latest = self.source_revision().await?;
         }
         let (copied, lag) = (self.mirror.revision, (latest - self.mirror.revision).max(0));
-        let behind = output::counted(lag, "revision");
+        let behind = counted(lag, "revision");
         errln!("Copied revision {copied}; lag {behind}");
         // A member that is cut off keeps a watch open without events, so reopen a stalled one.
         if lag > 0 && copied == seen && self.prefix.is_empty() {
