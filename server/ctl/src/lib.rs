@@ -35,6 +35,7 @@ mod backup;
 mod bench;
 mod cli;
 mod client;
+mod columns;
 mod completion;
 mod dev;
 mod doctor;

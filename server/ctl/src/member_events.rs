@@ -1,13 +1,16 @@
 //! `events`: the starts, restores, elections and findings of all members, oldest first.
 
+use std::fmt::Alignment;
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
+use unicode_width::UnicodeWidthStr as _;
 
 use crate::client::{Client, Request, Response};
+use crate::columns::pad;
 use crate::error::{Error, Result, exit};
 use crate::history::point::{Point, now_ms};
 use crate::options::Options;
@@ -93,7 +96,7 @@ fn print(events: &[Event]) {
     };
     let width = events
         .iter()
-        .map(|it| source(it).chars().count())
+        .map(|it| source(it).width())
         .max()
         .unwrap_or(0);
     let size = crossterm::terminal::size()
@@ -107,9 +110,10 @@ fn print(events: &[Event]) {
             outln!("{} UTC", time.date());
         }
         let (hour, minute, second) = time.to_hms();
-        let (source, kind) = (source(event), printable(&event.kind));
-        let start = format!("{hour:02}:{minute:02}:{second:02}  {source:width$}  {kind:8}  ");
-        let indent = start.chars().count();
+        let source = pad(&source(event), width, Alignment::Left);
+        let kind = printable(&event.kind);
+        let start = format!("{hour:02}:{minute:02}:{second:02}  {source}  {kind:8}  ");
+        let indent = start.width();
         let text_width = size.and_then(|(columns, _)| usize::from(columns).checked_sub(indent));
         let text_width = text_width.filter(|&it| it >= TEXT_WIDTH_MIN);
         let lines = wrap(&printable(&event.text), text_width.unwrap_or(usize::MAX));

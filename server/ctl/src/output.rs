@@ -1,11 +1,14 @@
 //! Terminal output: lines, JSON, tables and progress bars.
 
+use std::fmt::{self, Alignment};
 use std::io::{self, IsTerminal as _, Write as _};
+use std::process;
 use std::sync::LazyLock;
-use std::{fmt, process};
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
+
+use crate::columns;
 
 /// Like `println!`, but exits instead of panicking when stdout is closed.
 macro_rules! outln {
@@ -81,22 +84,13 @@ pub(crate) fn to_json(value: &impl Serialize) -> String {
 }
 
 pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) {
-    let mut lines: Vec<Vec<String>> = vec![headings.iter().map(|&cell| cell.to_owned()).collect()];
-    lines.extend(
-        rows.iter()
-            .map(|row| row.iter().map(|cell| printable(cell)).collect()),
-    );
-    let width = |column: usize| {
-        let cells = lines.iter().filter_map(|line| line.get(column));
-        cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..headings.len()).map(width).collect();
-    for line in &lines {
-        let cells = line.iter().zip(&widths);
-        let cells: Vec<_> = cells
-            .map(|(cell, &width)| format!("{cell:width$}"))
-            .collect();
-        outln!("{}", cells.join("  ").trim_end());
+    let escape = |row: &Vec<String>| Vec::from_iter(row.iter().map(|cell| printable(cell)));
+    let rows = Vec::from_iter(rows.iter().map(escape));
+    let widths = columns::widths(headings, &rows);
+    let print = |cells: Vec<String>| outln!("{}", cells.join("  ").trim_end());
+    print(columns::align(headings, &widths, Alignment::Left));
+    for row in &rows {
+        print(columns::align(row, &widths, Alignment::Left));
     }
 }
 

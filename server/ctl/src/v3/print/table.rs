@@ -1,14 +1,12 @@
 //! The `table` format: centered headings and right-aligned cells in a frame.
 
+use std::fmt::Alignment;
+
 use super::Text;
+use crate::columns::{align, widths};
 
 pub(super) fn write(text: &mut Text, headings: &[&str], rows: &[Vec<String>]) {
-    let width = |(column, heading): (usize, &&str)| {
-        let cells = rows.iter().filter_map(|row| row.get(column));
-        let widths = cells.map(|cell| cell.chars().count());
-        widths.fold(heading.len(), usize::max)
-    };
-    let widths: Vec<usize> = headings.iter().enumerate().map(width).collect();
+    let widths = widths(headings, rows);
     let (across, down, [top, middle, bottom]) = if text.is_3_7 {
         (
             "─",
@@ -23,14 +21,10 @@ pub(super) fn write(text: &mut Text, headings: &[&str], rows: &[Vec<String>]) {
     let line = |cells: Vec<String>| format!("{down} {} {down}", cells.join(&format!(" {down} ")));
 
     text.line(rule(top));
-    let centered = headings.iter().zip(&widths);
-    let centered = centered.map(|(heading, &width)| format!("{heading:^width$}"));
-    text.line(line(centered.collect()));
+    text.line(line(align(headings, &widths, Alignment::Center)));
     text.line(rule(middle));
     for row in rows {
-        let cells = row.iter().zip(&widths);
-        let cells = cells.map(|(cell, &width)| format!("{cell:>width$}"));
-        text.line(line(cells.collect()));
+        text.line(line(align(row, &widths, Alignment::Right)));
     }
     text.line(rule(bottom));
 }
