@@ -1,5 +1,7 @@
 //! Detects misspelled flags and quoting mistakes, to suggest a fix in error messages.
 
+use strsim::osa_distance;
+
 use super::table::{self, Flag};
 
 pub(super) fn near(name: &str) -> Option<&'static Flag> {
@@ -9,17 +11,18 @@ pub(super) fn near(name: &str) -> Option<&'static Flag> {
 
 /// The one of `known` that the unknown `name` most likely means.
 pub fn closest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    // Allow one edit per four letters. More than that is probably a different word.
+    // Allow one edit per four letters. More than that is probably a different word. Swapping two
+    // adjacent letters is one edit.
     let edits_max = name.len() / 4;
     // Comparing the lengths first keeps a very long name cheap.
     let similar = known.filter(|it| it.len().abs_diff(name.len()) <= edits_max);
-    let closest = similar.min_by_key(|it| edit_distance(name, it))?;
-    (edit_distance(name, closest) <= edits_max).then_some(closest)
+    let closest = similar.min_by_key(|it| osa_distance(name, it))?;
+    (osa_distance(name, closest) <= edits_max).then_some(closest)
 }
 
 /// Like [`near`], but only for a typo of one or two letters, which cannot be another word.
 pub(super) fn misspelled(name: &str) -> Option<&'static Flag> {
-    near(name).filter(|flag| edit_distance(&name.replace('_', "-"), flag.name) <= 2)
+    near(name).filter(|flag| osa_distance(&name.replace('_', "-"), flag.name) <= 2)
 }
 
 pub(super) fn quoting_mistake(value: &str, is_path: bool) -> Option<String> {
@@ -49,46 +52,9 @@ pub(super) fn quoting_mistake(value: &str, is_path: bool) -> Option<String> {
     }
 }
 
-/// The edit distance, counting insertions, deletions, substitutions and adjacent transpositions.
-fn edit_distance(one: &str, other: &str) -> usize {
-    let (one, other) = (one.as_bytes(), other.as_bytes());
-    let mut row_before_last = Vec::new();
-    let mut last_row: Vec<_> = (0..=other.len()).collect();
-    for (row, a) in one.iter().enumerate() {
-        let mut current_row = vec![row + 1];
-        for (column, b) in other.iter().enumerate() {
-            let change = last_row[column] + usize::from(a != b);
-            let mut least = change
-                .min(last_row[column + 1] + 1)
-                .min(current_row[column] + 1);
-            if row > 0 && column > 0 && *a == other[column - 1] && one[row - 1] == *b {
-                least = least.min(row_before_last[column - 1] + 1);
-            }
-            current_row.push(least);
-        }
-        row_before_last = std::mem::replace(&mut last_row, current_row);
-    }
-    last_row[other.len()]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn edit_distance_counts_each_kind_of_edit() {
-        for (one, other, expected) in [
-            ("", "abc", 3),
-            ("name", "name", 0),
-            ("nmae", "name", 1),
-            ("data", "data-dir", 4),
-            ("ca", "abc", 3),
-            ("kitten", "sitting", 3),
-        ] {
-            assert_eq!(edit_distance(one, other), expected, "{one} {other}");
-            assert_eq!(edit_distance(other, one), expected, "{other} {one}");
-        }
-    }
 
     #[test]
     fn only_similar_names_are_suggested() {
