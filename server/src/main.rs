@@ -13,11 +13,11 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use quorate::config::{self, Invocation, Options, Program};
-use quorate::gateway::{self, Gateway, GatewayError};
+use quorate::gateway::{Gateway, GatewayError};
 use quorate::server::{self, ServeError, Server};
-use quorate::telemetry::logging::{self, LogLevel};
-use quorate::telemetry::systemd::{self, notify};
+use quorate_config::logging::{self, LogLevel};
+use quorate_config::systemd::{self, notify};
+use quorate_config::{Invocation, LogOptions, Program, Settings, gateway, parse_as};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{Level, info, warn};
 
@@ -45,9 +45,9 @@ fn main() -> ExitCode {
     } else {
         Program::Quorate
     };
-    let result = match config::parse_as(program, args, std::env::vars_os()) {
-        Ok(Invocation::Serve(options)) if options.is_dry_run() => return dry_run(&options),
-        Ok(Invocation::Serve(options)) => run(*options).map_err(|error| fail(&error)),
+    let result = match parse_as(program, args, std::env::vars_os()) {
+        Ok(Invocation::Serve(settings)) if settings.is_dry_run => return dry_run(&settings),
+        Ok(Invocation::Serve(settings)) => run(*settings).map_err(|error| fail(&error)),
         Ok(Invocation::Gateway(options)) => run_gateway(*options).map_err(|error| fail(&error)),
         Ok(Invocation::Print(text)) => {
             // Ignore a closed pipe, as with `| head`.
@@ -70,8 +70,8 @@ fn fail(error: &dyn Display) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn dry_run(options: &Options) -> ExitCode {
-    let result = server::dry_run(options);
+fn dry_run(settings: &Settings) -> ExitCode {
+    let result = server::dry_run(settings);
     // Ignore a closed pipe, as with `| head`.
     let _ = write!(io::stdout(), "{result}");
     if result.is_refusal() {
@@ -81,31 +81,31 @@ fn dry_run(options: &Options) -> ExitCode {
     }
 }
 
-fn run(options: Options) -> Result<(), ServeError> {
+fn run(settings: Settings) -> Result<(), ServeError> {
     #[cfg(runbooks_in_main)]
     quorate::set_runbooks(runbooks::PAGES);
-    let (log_level, log) = logging::start_with(&options)?;
-    serve(options, log_level).inspect_err(|error| log.log_exit(error))
+    let (log_level, log) = logging::start(settings.log_level, settings.log_format, &settings.logs)?;
+    serve(settings, log_level).inspect_err(|error| log.log_exit(error))
 }
 
-fn serve(mut options: Options, log_level: LogLevel) -> Result<(), ServeError> {
+fn serve(mut settings: Settings, log_level: LogLevel) -> Result<(), ServeError> {
     info!(version = env!("CARGO_PKG_VERSION"), "quorate");
-    for warning in &options.warnings {
+    for warning in &settings.warnings {
         warn!("{warning}");
     }
-    options.connections_max = server::room_for_connections(&options)?;
-    options.worker_threads = worker_threads(&options);
+    settings.connections_max = server::room_for_connections(&settings)?;
+    settings.worker_threads = worker_threads(&settings);
     // Use the multi-threaded runtime even for one worker. A `current_thread` runtime makes a system
     // call for each task that another thread wakes, and the thread that drives the member wakes one
     // for every response.
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(options.worker_threads)
+        .worker_threads(settings.worker_threads)
         .enable_all()
         .build()?;
     let served = runtime.block_on(async {
         let mut stop = std::pin::pin!(stop_signal()?);
         let server = tokio::select! {
-            started = Server::start(&options, log_level) => started?,
+            started = Server::start(&settings, log_level) => started?,
             () = &mut stop => return Ok(()),
         };
         notify("READY=1\nSTATUS=serving clients\n");
@@ -122,17 +122,18 @@ fn serve(mut options: Options, log_level: LogLevel) -> Result<(), ServeError> {
 
 /// Resolves `--worker-threads 0`. With two cores, a member is fastest if it leaves one to its
 /// peer and storage threads.
-fn worker_threads(options: &Options) -> usize {
+fn worker_threads(settings: &Settings) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    match options.worker_threads {
-        0 if cores == 2 && !options.proxy.is_wanted => 1,
+    match settings.worker_threads {
+        0 if cores == 2 && !settings.proxy.is_wanted => 1,
         0 => cores,
         given => given,
     }
 }
 
 fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
-    let (_, _flush_guard) = logging::start(&options.log_level, options.log_format);
+    let outputs = LogOptions::stderr();
+    let (_, _flush_guard) = logging::start(&options.log_level, options.log_format, &outputs)?;
     // Set 64 descriptors aside. Each relayed connection needs two.
     let connections = server::raise_files().saturating_sub(64) / 2;
     info!(connections, "starting gateway");

@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::admin::events;
 use crate::bootstrap::{self, BootstrapError, DiscoveryError};
-use crate::config::{ClientTls, Listen, Options, Settings, UsageError, holds_member};
+use crate::config::{ClientTls, Listen, Settings, UsageError, holds_member};
 use crate::default_quota::DefaultQuota;
 use crate::etcd_swap;
 use crate::history_size;
@@ -145,8 +145,8 @@ impl Server {
     ///
     /// After an error nothing has changed, except that bootstrap may have begun, or even finished
     /// if only generating a certificate failed.
-    pub async fn start(options: &Options, log_level: LogLevel) -> Result<Self, ServeError> {
-        Self::start_boxed(&options.into(), log_level).await
+    pub async fn start(settings: &Settings, log_level: LogLevel) -> Result<Self, ServeError> {
+        Self::start_boxed(settings, log_level).await
     }
 
     /// A plain function, so that the future is compiled here and not in each crate that awaits it.
@@ -271,7 +271,7 @@ impl Server {
             let loaded = Tls::load_for(Audience::Clients, auto_tls, versions, &directory)?;
             serving.install_tls(tls, Arc::new(loaded));
         }
-        let (proxy, tasks) = Proxy::with_settings(settings, serving.addresses.clone()).await?;
+        let (proxy, tasks) = Proxy::start(settings, serving.addresses.clone()).await?;
         info!(read_only = settings.proxy.is_read_only, "proxy started");
         router.open_proxy(proxy);
         let mode = Mode::Proxy(tasks);
@@ -687,16 +687,16 @@ fn pending_announcement(node: &Node, view: &View, settings: &Settings) -> Option
 /// Raises the open file limit to its maximum, and returns how many client connections it allows, up
 /// to `connections_max`. Fails if the limit is too low for the member itself, which must not run
 /// out during a write.
-pub fn room_for_connections(options: &Options) -> Result<usize, ServeError> {
+pub fn room_for_connections(settings: &Settings) -> Result<usize, ServeError> {
     let files = raise_files();
-    let may_be_proxy = options.proxy.is_wanted
-        || options.cluster.falls_back_to_proxy()
-            && !quorate_runtime::is_initialized(&options.data_dir);
+    let may_be_proxy = settings.proxy.is_wanted
+        || settings.cluster.falls_back_to_proxy()
+            && !quorate_runtime::is_initialized(&settings.data_dir);
     // A proxy may need an upstream connection for each client connection.
     let files_per_client = if may_be_proxy { 2 } else { 1 };
     let (available, wanted) = (
         connections(files)? / files_per_client,
-        options.connections_max,
+        settings.connections_max,
     );
     if available < wanted {
         warn!(

@@ -7,7 +7,6 @@ use quorate_runtime::PeerTls;
 use quorate_util::zones::resolvable;
 
 use super::UsageError;
-use super::compat::Extended;
 use super::discovery::{DiscoveryOptions, METHOD_FLAGS};
 use super::flags::{Flags, Origins};
 use super::proxy;
@@ -46,12 +45,9 @@ pub struct Cluster {
     pub tls: PeerTls,
     origins: Origins,
     has_default_peer_urls: bool,
-    /// Set only on behalf of [`Options`](super::Options).
-    pub(super) extended: Option<Box<Extended>>,
-    #[doc(hidden)]
+    /// `--statefulset`.
     pub statefulset: Option<StatefulSet>,
     /// The service for [`BootstrapMethod::Discovery`], if it uses the v3 API.
-    #[doc(hidden)]
     pub v3_discovery: Option<DiscoveryOptions>,
 }
 
@@ -111,7 +107,6 @@ impl Cluster {
             listen_urls,
             origins: flags.origins(),
             has_default_peer_urls: !flags.is_given("initial-advertise-peer-urls"),
-            extended: None,
         })
     }
 
@@ -127,7 +122,6 @@ impl Cluster {
 
     /// Advertises the URLs that `--initial-cluster` has for this member, if the default would be
     /// refused and the member listens on every address at their ports.
-    #[doc(hidden)]
     pub fn adopt_listed_urls(&mut self) {
         let is_served = |url: &String| {
             let mut wildcards = self.listen_urls.iter().filter(|it| is_wildcard(it));
@@ -160,7 +154,6 @@ impl Cluster {
     }
 
     /// Whether a new member becomes a proxy if discovery finds the cluster full.
-    #[doc(hidden)]
     pub const fn falls_back_to_proxy(&self) -> bool {
         matches!(self.way, BootstrapMethod::Discovery { or_exit: false, .. })
     }

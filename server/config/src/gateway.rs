@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{ArgAction, Parser};
 
 use super::values::{boolean, duration};
-use super::{LogFormat, UsageError};
+use super::{Invocation, LogFormat, UsageError};
 use crate::dns::Target;
 
 const DEFAULT_CLIENT_PORT: u16 = 2379;
@@ -119,15 +119,6 @@ pub enum Source {
     },
 }
 
-/// What the command line of a gateway asks for.
-#[derive(Debug)]
-pub enum Invocation {
-    /// Run a gateway.
-    Start(Box<Options>),
-    /// Print this text and exit successfully.
-    Print(String),
-}
-
 /// Parses the arguments after `gateway`. Fails for an unknown flag or an invalid value.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, UsageError> {
     let name = OsString::from("quorate gateway");
@@ -171,7 +162,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Usa
             Source::Listed(targets)
         }
     };
-    Ok(Invocation::Start(Box::new(Options {
+    Ok(Invocation::Gateway(Box::new(Options {
         listen: flags.listen_addr,
         source,
         retry_delay: flags.retry_delay,
@@ -227,7 +218,7 @@ mod tests {
 
     fn options(line: &str) -> Options {
         match invoke(line) {
-            Ok(Invocation::Start(options)) => *options,
+            Ok(Invocation::Gateway(options)) => *options,
             other => panic!("{line}: {other:?}"),
         }
     }

@@ -8,8 +8,7 @@ use super::table::{self, Flag, GROUPS, State};
 /// The etcd version that is reported to clients and scripts by default.
 pub const ETCD_VERSION: &str = "3.7.1";
 
-/// The version for `--report-etcd-version 3.5`. For quoratectl; not a stable interface.
-#[doc(hidden)]
+/// The version for `--report-etcd-version 3.5`.
 pub const ETCD_3_5_VERSION: &str = "3.5.33";
 
 const VERSION_FLAG: &str = "report-etcd-version";
@@ -37,12 +36,12 @@ impl EtcdVersion {
     }
 }
 
-/// The name under which the server was started. For the executable; not a stable interface.
-#[doc(hidden)]
+/// The name under which the server was started.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Program {
+    /// Any name but `etcd`.
     Quorate,
+    /// `etcd`, as through a link.
     Etcd,
 }
 

@@ -14,7 +14,6 @@ mod access;
 pub mod ambiguous;
 mod cluster;
 mod command_line;
-mod compat;
 mod data_dir;
 mod discovery;
 pub mod dns;
@@ -53,7 +52,6 @@ use std::ffi::OsString;
 pub use access::{Hosts, Origins, origin};
 pub use cluster::{BootstrapMethod, Cluster, parse_members};
 pub use command_line::mask_secrets;
-pub use compat::{Extended, Options};
 pub use data_dir::{Bypassed, holds_etcd_data, holds_member};
 pub use discovery::DiscoveryOptions;
 pub use file::{read_text, yaml_settings};
@@ -79,7 +77,7 @@ use warnings::Warnings;
 #[derive(Debug)]
 pub enum Invocation {
     /// Run a member or a proxy.
-    Serve(Box<Options>),
+    Serve(Box<Settings>),
     /// Run a gateway.
     Gateway(Box<gateway::Options>),
     /// Print this text and exit successfully.
@@ -92,7 +90,7 @@ pub enum Invocation {
 pub struct UsageError(String);
 
 impl UsageError {
-    #[doc(hidden)]
+    /// Creates an error of one line, by replacing any control characters in `text`.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into().replace(char::is_control, " "))
     }
@@ -106,7 +104,7 @@ impl UsageError {
 
 /// Parses the arguments after the program's name, the environment, and any configuration file that
 /// they name. Fails with every setting that is unknown, unsupported or invalid. With `--dry-run`,
-/// the options carry those errors instead, for the dry run to report.
+/// the settings carry those errors instead, for the dry run to report.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -114,8 +112,7 @@ pub fn parse(
     parse_as(Program::Quorate, args, environment)
 }
 
-/// Like [`parse`], under either name. For the executable; not a stable interface.
-#[doc(hidden)]
+/// Like [`parse`], but `--version` prints what suits the name of `program`.
 pub fn parse_as(
     program: Program,
     args: impl IntoIterator<Item = OsString>,
@@ -127,10 +124,7 @@ pub fn parse_as(
     };
     let mut args = sources.arguments.iter().cloned().peekable();
     if args.next_if(|first| first == "gateway").is_some() {
-        return Ok(match gateway::parse(args)? {
-            gateway::Invocation::Start(options) => Invocation::Gateway(options),
-            gateway::Invocation::Print(text) => Invocation::Print(text),
-        });
+        return gateway::parse(args);
     }
     let (mut warnings, mut about_variables) = (Warnings::default(), Warnings::default());
     let from_command_line = keep_valid(command_line::read(args), &mut warnings);
@@ -165,7 +159,7 @@ pub fn parse_as(
     settings.root_password_variable = environment::root_password(&sources.environment);
     let is_pipe = flags.path("config-file").is_some_and(|it| !it.is_file());
     settings.sources = (!is_pipe).then_some(sources);
-    Ok(Invocation::Serve(Box::new(settings.into())))
+    Ok(Invocation::Serve(Box::new(settings)))
 }
 
 fn keep_valid(read: Vec<Result<Setting, UsageError>>, warnings: &mut Warnings) -> Vec<Setting> {

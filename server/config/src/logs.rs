@@ -45,6 +45,14 @@ pub struct Rotation {
 }
 
 impl LogOptions {
+    /// Only standard error.
+    pub fn stderr() -> Self {
+        Self {
+            outputs: vec![LogOutput::Stderr],
+            rotation: None,
+        }
+    }
+
     pub(super) fn check(flags: &Flags, warnings: &mut Warnings) -> Result<Self, UsageError> {
         // Files written for etcd 3.4 may set both names.
         let uses_old_name = flags.is_given("log-output") && flags.text("log-outputs") == "default";

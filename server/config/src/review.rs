@@ -1,7 +1,5 @@
 //! Reviews the configuration of an etcd member for `quoratectl move check`. Unlike a start, it goes
 //! on after an error, and opens no file that a flag names.
-//!
-//! This module is public only for `quoratectl`, and may change in any release.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -15,7 +13,6 @@ use super::{UsageError, command_line, file, spelling, table};
 
 /// What quorate would make of etcd's settings.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Review {
     /// The errors with which quorate would refuse to start.
     pub refused: BTreeSet<String>,

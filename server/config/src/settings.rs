@@ -45,7 +45,10 @@ const BUMP_MAX: u64 = INDEX_MAX / 2;
 const WORKER_THREADS_MAX: u64 = 1024;
 
 /// The validated configuration of a member or proxy.
-#[derive(Clone, Debug, PartialEq)]
+///
+/// Choose its values by passing flags to [`parse`](crate::parse). The fields are public for the
+/// server's own crates, and may change in any release.
+#[derive(Clone, Debug)]
 pub struct Settings {
     /// The bootstrap and peer configuration.
     pub cluster: Cluster,
@@ -179,9 +182,6 @@ pub struct Settings {
     pub v3: V3Options,
 }
 
-// Not derived, because rustls 0.23 implements only `PartialEq` for a cipher suite.
-impl Eq for Settings {}
-
 /// `--local-reads`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalReads {
@@ -203,6 +203,12 @@ pub enum LogFormat {
 }
 
 impl Settings {
+    /// Leaves SIGHUP to the program that embeds the server. Changed certificates are still
+    /// reloaded.
+    pub const fn ignore_sighup(&mut self) {
+        self.handles_sighup = false;
+    }
+
     /// The certificate and trusted CAs for requests to the peer ports of other members.
     pub fn peer_trust(&self) -> quorate_client::Trust {
         let (mut pair, mut trusted_ca) = (self.peer_tls.client_pair.clone(), None);

@@ -5,8 +5,7 @@ use std::fmt;
 
 use super::{Invocation, Settings, UsageError, parse};
 
-/// They may hold secrets, and say nothing that the parsed options do not. So they are neither
-/// printed nor compared.
+/// The arguments and variables. They may hold secrets, so `Debug` does not print them.
 #[derive(Clone)]
 pub struct Sources {
     pub(super) arguments: Vec<OsString>,
@@ -17,7 +16,7 @@ impl Sources {
     /// Reads the configuration file and the JWT key again, and resolves listen URLs. Blocks.
     pub fn parse(&self) -> Result<Settings, UsageError> {
         match parse(self.arguments.clone(), self.environment.clone())? {
-            Invocation::Serve(options) => Ok(Settings::from(&*options)),
+            Invocation::Serve(settings) => Ok(*settings),
             Invocation::Gateway(_) | Invocation::Print(_) => {
                 Err(UsageError::new("the arguments start no member"))
             }
@@ -30,11 +29,3 @@ impl fmt::Debug for Sources {
         f.write_str("Sources")
     }
 }
-
-impl PartialEq for Sources {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for Sources {}

@@ -32,8 +32,7 @@ fn address(socket: &OsStr) -> io::Result<SocketAddr> {
 
 /// Whether systemd has connected `stream` to the journal. A child process inherits the variable
 /// even if its output goes elsewhere, so this compares the stream's identity with it.
-#[doc(hidden)]
-pub fn is_journal(stream: impl AsFd) -> bool {
+pub(crate) fn is_journal(stream: impl AsFd) -> bool {
     let (Ok(journal), Ok(file)) = (std::env::var("JOURNAL_STREAM"), rustix::fs::fstat(stream))
     else {
         return false;
@@ -54,7 +53,6 @@ pub(crate) fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
 }
 
 /// Prints a message on stderr without the log, and with its priority if that is the journal.
-#[doc(hidden)]
 pub fn print(level: Level, message: impl Display) {
     let mut text = format!("{message}\n").into_bytes();
     if is_journal(io::stderr()) {

@@ -30,7 +30,7 @@ fn parse_args(args: &[&str], environment: &[(&str, &str)]) -> Result<Invocation,
 
 fn options(args: &[&str], environment: &[(&str, &str)]) -> Settings {
     match parse_args(args, environment) {
-        Ok(Invocation::Serve(options)) => Settings::from(&*options),
+        Ok(Invocation::Serve(settings)) => *settings,
         other => panic!("{args:?}: {other:?}"),
     }
 }
@@ -53,7 +53,7 @@ fn parse_line(line: &str) -> Result<Settings, String> {
         line.split_whitespace().partition(|it| it.starts_with('-'));
     let variables = Vec::from_iter(variables.iter().filter_map(|it| it.split_once('=')));
     match parse_args(&args, &variables).map_err(|error| error.to_string())? {
-        Invocation::Serve(options) => Ok(Settings::from(&*options)),
+        Invocation::Serve(settings) => Ok(*settings),
         other @ (Invocation::Gateway(_) | Invocation::Print(_)) => panic!("{line}: {other:?}"),
     }
 }

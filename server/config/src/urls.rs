@@ -15,10 +15,8 @@ pub struct Listen {
     /// The addresses to bind. `localhost` means 127.0.0.1 and, if available, ::1.
     pub addresses: Vec<SocketAddr>,
     /// Whether it is one of `--listen-client-http-urls`.
-    #[doc(hidden)]
     pub is_http_only: bool,
     /// False for such a URL if neither the gateway nor v2 is served there.
-    #[doc(hidden)]
     pub serves_keys: bool,
 }
 

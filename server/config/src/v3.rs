@@ -17,7 +17,6 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Settings of the v3 API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct V3Options {
     /// Whether the JSON gateway is served.
     pub enable_gateway: bool,
@@ -33,14 +32,13 @@ pub struct V3Options {
     pub extends_tokens: bool,
     /// The cost of hashing a new password, as given.
     pub bcrypt_cost: u64,
-    #[doc(hidden)]
+    /// The key that `--auth-token jwt` names, if any.
     pub jwt_key: Option<Arc<JwtKey>>,
     /// Whether `--auth-token` names only a public key.
-    #[doc(hidden)]
     pub is_verify_only: bool,
     /// Whether the Snapshot call returns etcd's format instead of a quorate backup.
     pub etcd_snapshots: bool,
-    #[doc(hidden)]
+    /// The version of etcd that the member reports.
     pub etcd_version: EtcdVersion,
 }
 

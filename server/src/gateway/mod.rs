@@ -24,8 +24,7 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-pub use crate::config::gateway::{Invocation, Options, Source, parse};
-
+use crate::config::gateway::Options;
 use crate::net::tcp;
 use crate::sync::lock;
 use activity::LastActivity;

@@ -31,7 +31,7 @@ use tracing::{info, warn};
 
 use crate::admission::Budget;
 use crate::config::{BODIES_BYTES_MAX, BODY_BYTES_MAX};
-use crate::config::{Options, Settings, Trust};
+use crate::config::{Settings, Trust};
 use crate::http::access::{AccessPolicy, Route};
 use crate::http::body::Body;
 use crate::http::body_reader::{BodyReader, ByteBody};
@@ -98,14 +98,7 @@ impl Proxy {
     /// Waits briefly for the member list. The returned tasks keep it and the certificates current
     /// until they are dropped. `listening` has the proxy's own client addresses. Fails if a TLS
     /// file is unreadable or invalid.
-    pub async fn start(
-        options: &Options,
-        listening: Vec<SocketAddr>,
-    ) -> Result<(Arc<Self>, JoinSet<()>), ProxyError> {
-        Self::with_settings(&options.into(), listening).await
-    }
-
-    pub(crate) async fn with_settings(
+    pub(crate) async fn start(
         settings: &Settings,
         listening: Vec<SocketAddr>,
     ) -> Result<(Arc<Self>, JoinSet<()>), ProxyError> {

@@ -7,7 +7,7 @@ use quorate_core::start::{Action, Address, Decision, Need};
 use quorate_runtime::is_in_use;
 
 use super::{Plan, Refusal, resources};
-use crate::config::{Options, Settings};
+use crate::config::Settings;
 
 /// What a start would do. It prints as lines of `name: value`.
 #[derive(Clone, Debug)]
@@ -16,7 +16,8 @@ pub struct DryRun {
     data_dir: Option<PathBuf>,
     /// Each of these prevents the start.
     refusals: Vec<String>,
-    /// What the data directory calls for, and why, unless that is a refusal.
+    /// The action that a start would take if `refusals` were empty, with its reason. `None` if the
+    /// decision is itself a refusal, or cannot be made.
     decision: Option<(Action, String)>,
     warnings: Vec<String>,
 }
@@ -24,23 +25,22 @@ pub struct DryRun {
 /// Decides how to start, which may query the peers, and changes nothing. Blocks, so it must not be
 /// called on a thread that runs async tasks.
 #[must_use]
-pub fn dry_run(options: &Options) -> DryRun {
-    let settings = Settings::from(options);
+pub fn dry_run(settings: &Settings) -> DryRun {
     let refused = &settings.refusals;
     let mut result = DryRun {
         data_dir: None,
         refusals: refused.errors.iter().map(ToString::to_string).collect(),
         decision: None,
-        warnings: options.warnings.clone(),
+        warnings: settings.warnings.clone(),
     };
     result.warnings.extend(
         settings
             .root_password_variable
             .map(|name| format!("{name} is set, so no key is served unless authentication is on")),
     );
-    result.refusals.extend(resources::problems(&settings, None));
+    result.refusals.extend(resources::problems(settings, None));
     if !refused.hides_decision
-        && let Err(refusal) = result.decide(&settings)
+        && let Err(refusal) = result.decide(settings)
     {
         let refusal = refusal.to_string();
         // A query of the peers fails for an unusable certificate too.

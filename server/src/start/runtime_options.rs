@@ -75,10 +75,10 @@ mod tests {
 
     #[test]
     fn an_embedded_member_has_the_defaults_of_the_server() {
-        let Ok(Invocation::Serve(options)) = parse([], []) else {
+        let Ok(Invocation::Serve(settings)) = parse([], []) else {
             panic!("a server needs no flag");
         };
-        let server = runtime_options(&Settings::from(&*options));
+        let server = runtime_options(&settings);
         let mut embedded = Options::new(&server.data_dir);
         // An embedded member opens no port unless it is given one.
         embedded.peer_listen.clone_from(&server.peer_listen);

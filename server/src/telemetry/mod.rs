@@ -19,7 +19,7 @@ pub(crate) mod trace;
 
 /// Log output: readable text on a terminal, otherwise one JSON object per line.
 pub mod logging {
-    pub use quorate_config::logging::{FlushGuard, LogLevel, start, start_with};
+    pub use quorate_config::logging::LogLevel;
 }
 
 use std::path::PathBuf;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use quorate::config::{self, Invocation, Options};
+use quorate::config::{self, Invocation, Settings};
 use quorate::server::Server;
 use quorate::telemetry::logging::LogLevel;
 use tempfile::TempDir;
@@ -59,34 +59,35 @@ pub(crate) async fn start_in(
     data_dir: &Path,
     flags: Vec<OsString>,
 ) -> Result<(Server, String), Error> {
-    let options = options(data_dir, flags)?;
-    let listener = (options.listen.iter())
+    let settings = settings(data_dir, flags)?;
+    let listener = (settings.listen.iter())
         .find(|listener| listener.socket_path().is_none())
         .ok_or(Cause::Unsupported(
             "only Unix sockets; add http://127.0.0.1:0 to --listen-client-urls",
         ))?;
     let scheme = if listener.is_https() { "https" } else { "http" };
-    let server = Server::start(&options, LogLevel::fixed())
+    let server = Server::start(&settings, LogLevel::fixed())
         .await
         .map_err(Cause::Start)?;
     let endpoint = format!("{scheme}://{}", server.addresses()[0]);
     Ok((server, endpoint))
 }
 
-fn options(data_dir: &Path, flags: Vec<OsString>) -> Result<Options, Cause> {
+fn settings(data_dir: &Path, flags: Vec<OsString>) -> Result<Settings, Cause> {
     let mut arguments = Vec::from(DEFAULT_FLAGS.map(OsString::from));
     arguments.extend(["--data-dir".into(), data_dir.into()]);
     arguments.extend(flags);
-    let Invocation::Serve(mut options) = config::parse(arguments, []).map_err(Cause::Flags)? else {
+    let Invocation::Serve(mut settings) = config::parse(arguments, []).map_err(Cause::Flags)?
+    else {
         return Err(Cause::Unsupported("--help or --version; remove the flag"));
     };
-    if options.data_dir != data_dir {
+    if settings.data_dir != data_dir {
         return Err(Cause::Unsupported(
             "--data-dir, because it has a temporary directory; remove the flag",
         ));
     }
     // Clients that discover their endpoints need the port that the kernel assigns.
-    (options.advertise_client_urls).retain(|url| !url.ends_with(":0"));
-    options.ignore_sighup();
-    Ok(*options)
+    (settings.advertise_client_urls).retain(|url| !url.ends_with(":0"));
+    settings.ignore_sighup();
+    Ok(*settings)
 }

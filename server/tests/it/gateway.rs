@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate::gateway::{self, Gateway, GatewayError, Invocation};
+use quorate::gateway::{Gateway, GatewayError};
+use quorate_config::{Invocation, gateway};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
@@ -24,7 +25,7 @@ pub(crate) struct Running {
 
 async fn start(flags: &[String]) -> Result<Running, GatewayError> {
     let flags = flags.iter().map(OsString::from);
-    let Ok(Invocation::Start(options)) = gateway::parse(flags) else {
+    let Ok(Invocation::Gateway(options)) = gateway::parse(flags) else {
         panic!("the flags are not a valid `gateway start`");
     };
     let gateway = Gateway::start(*options).await?;

@@ -19,7 +19,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, fmt as lines, registry, reload};
 
 use crate::systemd::{is_journal, with_priority};
-use crate::{LogFormat, LogOptions, LogOutput, Options, Rotation, Settings};
+use crate::{LogFormat, LogOptions, LogOutput, Rotation};
 use file::LogFile;
 pub use queue::DROPPED;
 use queue::LogQueue;
@@ -79,48 +79,9 @@ impl Drop for FlushGuard {
     }
 }
 
-/// Starts logging to standard error. Logging must be started only once. Panics if the operating
-/// system cannot start a thread.
-pub fn start(level: &str, format: LogFormat) -> (LogLevel, FlushGuard) {
-    let options = LogOptions {
-        outputs: vec![LogOutput::Stderr],
-        rotation: None,
-    };
-    start_outputs(level, format, &options).expect("the log thread starts")
-}
-
-/// Starts logging as the flags specify. Logging must be started only once. Fails if the thread of
-/// an output cannot be started.
-pub fn start_with(options: &Options) -> io::Result<(LogLevel, FlushGuard)> {
-    let settings = Settings::from(options);
-    start_outputs(settings.log_level, settings.log_format, &settings.logs)
-}
-
-fn open(output: &LogOutput, rotation: Option<Rotation>) -> io::Result<(LogQueue, bool)> {
-    Ok(match output {
-        LogOutput::Stderr => (
-            LogQueue::start("stderr".to_owned(), io::stderr())?,
-            io::stderr().is_terminal(),
-        ),
-        LogOutput::Stdout => (
-            LogQueue::start("stdout".to_owned(), io::stdout())?,
-            io::stdout().is_terminal(),
-        ),
-        LogOutput::File(path) => {
-            let name = path.display().to_string();
-            let file = LogFile::open(path, rotation).map_err(|error| {
-                let message = format!(
-                    "cannot open the log file {name}: {error}; make its directory exist and be \
-                     writable, or change --log-outputs. Logging to stderr instead"
-                );
-                io::Error::new(error.kind(), message)
-            })?;
-            (LogQueue::start(name, file)?, false)
-        }
-    })
-}
-
-fn start_outputs(
+/// Starts logging, which a process must do only once. Fails if the thread of an output cannot be
+/// started.
+pub fn start(
     level: &str,
     format: LogFormat,
     options: &LogOptions,
@@ -187,6 +148,30 @@ fn start_outputs(
     }
     let level = LogLevel(Arc::new(move |level| handle.reload(targets(level)).is_ok()));
     Ok((level, FlushGuard { queues, has_stderr }))
+}
+
+fn open(output: &LogOutput, rotation: Option<Rotation>) -> io::Result<(LogQueue, bool)> {
+    Ok(match output {
+        LogOutput::Stderr => (
+            LogQueue::start("stderr".to_owned(), io::stderr())?,
+            io::stderr().is_terminal(),
+        ),
+        LogOutput::Stdout => (
+            LogQueue::start("stdout".to_owned(), io::stdout())?,
+            io::stdout().is_terminal(),
+        ),
+        LogOutput::File(path) => {
+            let name = path.display().to_string();
+            let file = LogFile::open(path, rotation).map_err(|error| {
+                let message = format!(
+                    "cannot open the log file {name}: {error}; make its directory exist and be \
+                     writable, or change --log-outputs. Logging to stderr instead"
+                );
+                io::Error::new(error.kind(), message)
+            })?;
+            (LogQueue::start(name, file)?, false)
+        }
+    })
 }
 
 struct JournalWriter(LogQueue, Level);

@@ -27,7 +27,6 @@ static ERRORS: Mutex<BTreeMap<&str, (Instant, LoggedError)>> = Mutex::new(BTreeM
 /// The errors of one logging statement.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct LoggedError {
     /// The message and the fields of the last one.
     pub text: String,
@@ -40,7 +39,6 @@ pub struct LoggedError {
 impl LoggedError {
     /// Once a member has no corruption left, replaces what its storage has advised for the time
     /// until then, such as not to restart it. The fields that follow the message remain.
-    #[doc(hidden)]
     pub fn mark_repaired(&mut self) {
         const SUBJECTS: [&str; 2] = ["found corrupt or missing files", "WAL corruption found"];
         if let Some((subject, rest)) = self.text.split_once(": ")

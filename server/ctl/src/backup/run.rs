@@ -10,7 +10,7 @@ use quorate_backup::archive::writer::{self, Clock, Settings, Status};
 use quorate_backup::archive::{Archive, Location, is_s3_configured, time_text};
 use quorate_client::parse_duration;
 use quorate_config::logging;
-use quorate_config::{LogFormat, ambiguous};
+use quorate_config::{LogFormat, LogOptions, ambiguous};
 use rustix::fs::Mode;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -103,7 +103,7 @@ impl Run {
             return Ok(());
         }
         let level = if options.debug { "debug" } else { "info" };
-        let _log = logging::start(level, LogFormat::Auto);
+        let _log = logging::start(level, LogFormat::Auto, &LogOptions::stderr())?;
         let mut job = Job::new(&self.destination, options).await?;
         let settings = &mut job.settings;
         (settings.interval, settings.full_interval) = (self.interval, self.full_interval.duration);
@@ -196,7 +196,7 @@ impl Destination {
     pub(super) async fn take_full(self, options: &Options) -> Result<()> {
         refuse_all(&self.problems(options).await)?;
         let level = if options.debug { "debug" } else { "warn" };
-        let _log = logging::start(level, LogFormat::Auto);
+        let _log = logging::start(level, LogFormat::Auto, &LogOptions::stderr())?;
         let mut job = Job::new(&self, options).await?;
         (job.settings.interval, job.settings.is_once) = (FULL_INTERVAL, true);
         let status = job.run(drop).await?;

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
-use quorate_config::LogFormat;
-use quorate_config::logging;
+use quorate_config::{LogFormat, LogOptions, logging};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -59,7 +58,7 @@ pub(crate) struct Run {
 impl Run {
     pub(super) async fn run(self, options: &Options) -> Result<()> {
         let level = if options.debug { "debug" } else { "info" };
-        let _log = logging::start(level, LogFormat::Auto);
+        let _log = logging::start(level, LogFormat::Auto, &LogOptions::stderr())?;
         // The requests would drown out the steps.
         let options = &Options {
             debug: false,

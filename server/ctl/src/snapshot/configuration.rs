@@ -45,7 +45,7 @@ impl Configuration {
             unreachable!("this flag describes a member");
         };
         server.cluster.check_founders().map_err(Error::new)?;
-        if server.extended().force_new_cluster && server.cluster.members.len() > 1 {
+        if server.force_new_cluster && server.cluster.members.len() > 1 {
             return Err(in_file(file)(
                 "with force-new-cluster, this member would serve the restored data alone; remove \
                  that setting",
