@@ -6,11 +6,12 @@
 //!
 //! | Modules | Job |
 //! |---|---|
-//! | [`server`], `probes`, [`router`] | Startup and shutdown; the probe thread; the route table |
+//! | [`server`], `start` | A running server and its shutdown; the stages of a start |
+//! | `probes`, [`router`] | The probe thread; the route table |
 //! | [`proxy`], [`gateway`], [`bootstrap`] | Other modes; discovery of a new cluster |
 //! | `statefulset` | Membership that follows a Kubernetes StatefulSet |
 //! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
-//! | `start` | Gathers the facts for the decision how to start; `--dry-run` |
+//! | `preflight` | The facts for the decision how to start; the runtime's options |
 //! | `backup_stream` | Sends a backup for either front end |
 //! | `peer_probe` | Finds out which peers are down while there is no leader |
 //! | `member`, [`auth`], [`calendar`] | State shared by handlers; access control; dates |
@@ -74,15 +75,14 @@ pub mod bootstrap;
 pub mod calendar;
 pub mod config;
 mod console;
-mod default_quota;
 mod etcd_swap;
 pub mod gateway;
-mod history_size;
 pub mod http;
 mod member;
 pub mod net;
 mod parse_work;
 mod peer_probe;
+mod preflight;
 mod probes;
 pub mod proxy;
 pub mod router;

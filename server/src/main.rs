@@ -18,6 +18,7 @@ use quorate::server::{self, ServeError, Server};
 use quorate_config::logging::{self, LogLevel};
 use quorate_config::systemd::{self, notify};
 use quorate_config::{Invocation, LogOptions, Program, Settings, gateway, parse_as};
+use quorate_util::files::raise_limit;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{Level, info, warn};
 
@@ -135,7 +136,7 @@ fn run_gateway(options: gateway::Options) -> Result<(), GatewayError> {
     let outputs = LogOptions::stderr();
     let (_, _flush_guard) = logging::start(&options.log_level, options.log_format, &outputs)?;
     // Set 64 descriptors aside. Each relayed connection needs two.
-    let connections = server::raise_files().saturating_sub(64) / 2;
+    let connections = raise_limit().saturating_sub(64) / 2;
     info!(connections, "starting gateway");
     let runtime = tokio::runtime::Runtime::new()?;
     let served = runtime.block_on(async {

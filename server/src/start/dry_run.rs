@@ -6,8 +6,8 @@ use std::path::{PathBuf, absolute};
 use quorate_core::start::{Action, Address, Decision, Need};
 use quorate_runtime::is_in_use;
 
-use super::{Plan, Refusal, resources};
 use crate::config::Settings;
+use crate::preflight::{Plan, Refusal, resources};
 
 /// What a start would do. It prints as lines of `name: value`.
 #[derive(Clone, Debug)]

@@ -1,141 +1,137 @@
-//! Gathers the server's facts for [`quorate_core::start`]: etcd's data, other directories, and the
-//! flags that the runtime does not know. A start, `--dry-run` and the rehearsal of a restart share
-//! this. It blocks, and changes no file.
+//! Starts a member or a proxy, in these stages:
+//!
+//! | Stage | Job |
+//! |---|---|
+//! | `decide` | Gathers the facts with `preflight`, and refuses a start that they rule out |
+//! | `listen` | Binds all TCP listeners. Probes get responses, and other requests are queued |
+//! | `prepare` | Converts etcd's data, or finds the initial members. A proxy starts after this |
+//! | `member::open` | Starts the runtime, which locks the data directory and loads or creates it |
+//! | `member::record` | Updates the server's own files in the locked directory |
+//! | `member::observe` | Starts to record the cluster's events, and lets probes see the member |
+//! | `announce` | Publishes the member's name, client URLs and history limits to the cluster |
+//! | `member::serve` | Opens the router to clients |
+//!
+//! [`quorate_core::start`] makes the decision, and is called twice. The first call comes before
+//! anything is bound or written, and selects the server's own work: to refuse, to be a proxy, or to
+//! convert etcd's data. The runtime makes the second, next to its lock on the data directory, for
+//! the directory that `prepare` has left, and with the log and the peers as further facts.
+//!
+//! Before the stages, the executable fits `--max-connections` to the open file limit
+//! (`file_limit`). `dry_run` reports the decision instead of running them.
 
-pub(crate) mod dry_run;
-mod loopback;
-mod other_data;
-mod permit;
-pub(crate) mod resources;
-mod runtime_options;
+mod announce;
+mod default_quota;
+mod dry_run;
+mod error;
+mod file_limit;
+mod history_size;
+mod listen;
+mod member;
+mod prepare;
 
-use std::path::Path;
+use std::sync::Arc;
 
-use quorate_backup::etcd::DIRECTORY_BACKUP;
-use quorate_config::ambiguous::purged_with_etcd;
-use quorate_core::start::{self, Action, Decision, Stage};
-use quorate_runtime::{DirectoryState, Inspection, StartError, is_formatted};
-use quorate_storage::layout::WAL;
+use quorate_core::start::Decision;
+use quorate_runtime::Running;
+use tokio::task::JoinSet;
+use tracing::{info, warn};
 
-use crate::config::{BootstrapMethod, Settings, UsageError};
-use crate::etcd_swap::{self, Found};
-pub(crate) use loopback::record_loopback;
-pub(crate) use other_data::note_data_dir;
-pub(crate) use permit::use_up_permit;
-pub(crate) use runtime_options::runtime_options;
+use crate::config::{Settings, UsageError};
+use crate::preflight::Plan;
+use crate::proxy::Proxy;
+use crate::statefulset::Pod;
+use crate::telemetry::event_log::Run;
+use crate::telemetry::logging::LogLevel;
+use announce::announce;
+pub use dry_run::dry_run;
+pub use error::ServeError;
+pub use file_limit::room_for_connections;
+pub(crate) use listen::Serving;
+use listen::{Listening, listen};
+use prepare::{Role, prepare};
 
-/// What is known before a start.
-pub(crate) struct Plan {
-    /// With the directory in which the member would run.
-    pub(crate) settings: Settings,
-    pub(crate) inspection: Inspection,
-    pub(crate) etcd: Found,
-    pub(crate) warnings: Vec<String>,
+/// How many election timeouts startup waits for a leader. After that, clients are served as far as
+/// possible without one.
+const LEADER_WAIT_ELECTIONS: u32 = 4;
+
+/// The result of a start.
+pub(crate) struct Started {
+    pub(crate) serving: Serving,
+    pub(crate) mode: Mode,
+    pub(crate) pod: Option<Arc<Pod>>,
 }
 
-/// Why a process does not start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Refusal {
-    #[error(transparent)]
-    Usage(#[from] UsageError),
-    #[error(transparent)]
-    Start(#[from] StartError),
+/// What runs behind the listeners.
+#[derive(Debug)]
+pub(crate) enum Mode {
+    Member(Running, Run),
+    /// The member learned during startup that it was removed, and has stopped.
+    Removed,
+    /// The proxy's background tasks, which end when dropped.
+    Proxy(JoinSet<()>),
 }
 
-impl Plan {
-    /// Fails if a file that bears on the decision is unreadable.
-    pub(crate) fn gather(given: &Settings) -> Result<Self, Refusal> {
-        let mut etcd = Found::default();
-        if !given.proxy.is_wanted {
-            etcd = etcd_swap::inspect(given, DirectoryState::read(&given.data_dir)?.is_formatted)?;
-        }
-        let (mut settings, warnings) = (given.clone(), std::mem::take(&mut etcd.warnings));
-        // If `--data-dir` is etcd's, the member runs on a converted copy in a subdirectory.
-        if let Some(converted) = etcd.data_dir() {
-            settings.data_dir = converted;
-        }
-        let mut inspection = Inspection::new(runtime_options(&settings));
-        let (facts, cluster) = (&mut inspection.facts, &settings.cluster);
-        facts.flags.is_proxy = settings.proxy.is_wanted;
-        facts.flags.may_become_proxy = cluster.falls_back_to_proxy();
-        facts.flags.lists_others |= cluster.way != BootstrapMethod::Listed;
-        facts.flags.awaits_pods = cluster.statefulset.is_some();
-        facts.etcd = etcd.facts.take();
-        facts.lacks_listen_urls = loopback::lacks_listen_urls(&settings);
-        facts.directory.has_proxy_state = settings.proxy_members_path().exists();
-        // etcd starts on the output of `etcdctl backup`, but ours must be restored first.
-        let backup = given.data_dir.join(DIRECTORY_BACKUP);
-        if backup.exists() && !is_formatted(&given.data_dir) {
-            facts.directory.backup_file = Some(backup.display().to_string());
-        }
-        facts.purged_path = purged_path(&settings);
-        let is_empty = matches!(facts.directory.stage, Stage::Empty | Stage::Bootstrapping);
-        if is_empty && etcd.data_dir().is_none() && !settings.proxy.is_wanted {
-            facts.other_data = other_data::find(&settings);
-        }
-        Ok(Self {
-            settings,
-            inspection,
-            etcd,
-            warnings,
-        })
-    }
-
-    /// Decides as far as that is possible without the log and the peers, and validates the flags
-    /// for a new member. `None` leaves the decision to the runtime.
-    pub(crate) fn decide_locally(mut self) -> Result<(Self, Option<Decision>), Refusal> {
-        let decision = start::decide(&self.inspection.facts).ok();
-        match decision.map(|it| (it, it.action())) {
-            Some((decision, Action::Refuse)) => return Err(self.into_refusal(decision)),
-            Some((_, Action::Proxy | Action::Convert | Action::Force)) => {}
-            _ if self.takes_members_from_flags() => {
-                self.settings.cluster.adopt_listed_urls();
-                self.settings.cluster.check_founders()?;
-            }
-            _ => {}
-        }
-        Ok((self, decision))
-    }
-
-    fn takes_members_from_flags(&self) -> bool {
-        let stage = self.inspection.facts.directory.stage;
-        // A conversion has recorded etcd's members in the directory.
-        let is_converted = self.etcd.data_dir().is_some();
-        stage == Stage::Empty
-            || matches!(stage, Stage::Bootstrapping | Stage::Restored) && !is_converted
-    }
-
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "the runtime knows the others"
-    )]
-    fn into_refusal(self, decision: Decision) -> Refusal {
-        match decision {
-            Decision::UnrestoredBackup
-            | Decision::EtcdIsNewer
-            | Decision::EtcdDiverged
-            | Decision::AlreadyConverted
-            | Decision::UndecidedV2Keys
-            | Decision::PurgedWithEtcd
-            | Decision::DataElsewhere => {
-                UsageError::new(decision.explain(&self.inspection.facts)).into()
-            }
-            _ => self.inspection.into_error(decision).into(),
-        }
-    }
-}
-
-/// See [`start::Facts::purged_path`]. A member whose files are already there keeps starting.
-fn purged_path(settings: &Settings) -> Option<String> {
-    let is_purged = |path: &Path| purged_with_etcd(path).is_some();
-    let (data_dir, log) = (&settings.data_dir, settings.data_dir.join(WAL));
-    let wal_dir = settings.wal_dir.as_ref();
-    let created = if is_formatted(data_dir) {
-        Vec::from_iter(wal_dir.filter(|_| !is_purged(&log)))
-    } else {
-        // The operator may have prepared the log's directory as a link.
-        Vec::from_iter([data_dir, &log].into_iter().chain(wal_dir))
+/// Runs the stages.
+pub(crate) async fn start(given: &Settings, log_level: LogLevel) -> Result<Started, ServeError> {
+    let (mut plan, decision) = decide(given)?;
+    // Listen before bootstrap, which can wait indefinitely, so that probes get a response.
+    let mut listening = listen(&mut plan.settings)?;
+    let is_restored = quorate_runtime::is_restored(&plan.settings.data_dir);
+    let mode = match prepare(&mut plan, decision, listening.pod.as_deref()).await? {
+        Role::Member => start_member(plan, is_restored, &mut listening, log_level).await?,
+        Role::Proxy => start_proxy(&plan.settings, &mut listening).await?,
     };
-    let found = created.into_iter().find(|it| is_purged(it));
-    found.map(|it| it.display().to_string())
+    Ok(Started {
+        serving: listening.serving,
+        pod: listening.pod.filter(|_| !matches!(mode, Mode::Proxy(_))),
+        mode,
+    })
+}
+
+/// A decision of `None` is left to the runtime.
+fn decide(given: &Settings) -> Result<(Plan, Option<Decision>), ServeError> {
+    if given.is_dry_run {
+        return Err(UsageError::new("this program does not support --dry-run").into());
+    }
+    let (plan, decision) = Plan::gather(given)?.decide_locally()?;
+    for warning in &plan.warnings {
+        warn!("{warning}");
+    }
+    Ok((plan, decision))
+}
+
+/// `is_restored` is whether the data directory was a restored one before `prepare`.
+async fn start_member(
+    plan: Plan,
+    is_restored: bool,
+    listening: &mut Listening,
+    log_level: LogLevel,
+) -> Result<Mode, ServeError> {
+    let Plan {
+        mut settings, etcd, ..
+    } = plan;
+    let (node, mut running, quota) = member::open(&mut settings, listening.pod.as_ref()).await?;
+    let run = member::record(&node, &settings, is_restored, etcd, quota).await?;
+    // A generated certificate is kept in the data directory, which is locked only from here on.
+    listening.install_auto_tls(&settings, &settings.data_dir)?;
+    member::observe(&node, &run, &listening.router);
+    let announced = announce(&node, &settings);
+    tokio::select! {
+        // Even without a leader, the member can serve local reads and its status.
+        _ = tokio::time::timeout(LEADER_WAIT_ELECTIONS * settings.election_timeout, announced) => {}
+        ended = running.wait() => {
+            ended.inspect_err(|_| run.fail())?;
+            return Ok(Mode::Removed);
+        }
+    }
+    member::serve(node, &settings, log_level, &run, listening);
+    Ok(Mode::Member(running, run))
+}
+
+async fn start_proxy(settings: &Settings, listening: &mut Listening) -> Result<Mode, ServeError> {
+    listening.install_auto_tls(settings, &settings.data_dir.join("proxy"))?;
+    let (proxy, tasks) = Proxy::start(settings, listening.serving.addresses.clone()).await?;
+    info!(read_only = settings.proxy.is_read_only, "proxy started");
+    listening.router.open_proxy(proxy);
+    Ok(Mode::Proxy(tasks))
 }

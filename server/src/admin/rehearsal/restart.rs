@@ -11,8 +11,8 @@ use quorate_storage::layout::WAL;
 use rustix::fs::{Access, access, statvfs};
 
 use crate::config::{LogOutput, Settings};
-use crate::start::Plan;
-use crate::start::resources::{self, check_writable};
+use crate::preflight::Plan;
+use crate::preflight::resources::{self, check_writable};
 
 /// A start, a checkpoint and a snapshot each create files. A volume needs this many free inodes, or
 /// a tenth of its own if that is less.

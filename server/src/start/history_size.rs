@@ -15,7 +15,7 @@ use crate::config::Settings;
 const BYTES_MAX: u64 = 32 << 30;
 
 /// The settings to propose, if the cluster lacks those that the flags and the disk call for.
-pub(crate) async fn settings(
+pub(super) async fn settings(
     node: &Node,
     view: &View,
     settings: &Settings,

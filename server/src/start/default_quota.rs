@@ -18,14 +18,14 @@ use crate::config::Settings;
 const FILE: &str = "default-quota";
 
 #[derive(Debug)]
-pub(crate) struct DefaultQuota {
+pub(super) struct DefaultQuota {
     bytes: u64,
     unwritten: Option<PathBuf>,
 }
 
 impl DefaultQuota {
     /// Call this before the member starts, which changes the directory.
-    pub(crate) fn load(settings: &Settings) -> Self {
+    pub(super) fn load(settings: &Settings) -> Self {
         let path = settings.data_dir.join(FILE);
         // An error is ignored here, because starting the member reports it.
         let state = DirectoryState::read(&settings.data_dir).unwrap_or_default();
@@ -56,7 +56,7 @@ impl DefaultQuota {
         quota
     }
 
-    pub(crate) fn resolve(&self, settings: &Settings) -> Option<u64> {
+    pub(super) fn resolve(&self, settings: &Settings) -> Option<u64> {
         if !settings.has_default_quota {
             return settings.quota_bytes;
         }
@@ -74,7 +74,7 @@ impl DefaultQuota {
     }
 
     /// Writes the file if it is missing. After a failure, the next call tries again.
-    pub(crate) fn store(&mut self) {
+    pub(super) fn store(&mut self) {
         let Some(path) = &self.unwritten else {
             return;
         };
