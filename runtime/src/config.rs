@@ -9,6 +9,7 @@ use quorate_core::replica::MemoryLimit;
 use quorate_core::start::Permit;
 use quorate_core::wal::WalLimits;
 use quorate_core::{AutoCompaction, Config, Duration};
+use quorate_storage::backup_log;
 use quorate_util::memory::{default_client_bytes, default_quota, memory_limit};
 
 use crate::transport::{PeerTls, PeerTlsOptions};
@@ -41,6 +42,9 @@ pub struct Options {
     pub cluster_format: ClusterFormat,
     /// `--leader-priority`: leadership moves to the healthy member for which this is highest.
     pub leader_priority: u16,
+    /// Whether the member starts comparing its state hash with its peers' once it has caught up.
+    /// The server turns this off, and starts the comparisons later in its own startup.
+    pub starts_hash_checks: bool,
 
     /// The UDP addresses to listen on for peers. The only member of a cluster does not open them.
     pub peer_listen: Vec<SocketAddr>,
@@ -127,6 +131,7 @@ impl Options {
             permit: Permit::Unneeded,
             cluster_format: ClusterFormat::MAX,
             leader_priority: 0,
+            starts_hash_checks: true,
             peer_listen: Vec::new(),
             peer_tls: PeerTls::SelfMade,
             peer_tls_options: PeerTlsOptions::default(),
@@ -143,7 +148,7 @@ impl Options {
             checkpoint_warning_interval: Duration::from_secs(60),
             wal: WalLimits::default(),
             reserve_bytes: 64 << 20,
-            backup_log_bytes: 1 << 30,
+            backup_log_bytes: backup_log::BYTES_DEFAULT,
             // More would delay a member's return by minutes, for revisions that the other members
             // still have.
             snapshot_history_bytes: 1 << 30,

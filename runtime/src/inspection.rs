@@ -28,7 +28,6 @@ use crate::transport::probe::{self, Response};
 /// # Ok::<(), quorate_runtime::StartError>(())
 /// ```
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Inspection {
     /// What is known so far. The caller may add facts of its own.
     pub facts: Facts,

@@ -1,6 +1,39 @@
-//! Runs a quorate member on real threads, files, sockets and clocks. Decisions are made in
-//! `quorate-core`, where the simulator tests them, and `quorate-storage` writes the files.
-//! This crate gives both their threads, and connects the members.
+//! Runs a member of a quorate cluster inside a Rust program, which calls it directly. quorate is a
+//! replicated key-value store with etcd's v2 and v3 APIs.
+//!
+//! ```no_run
+//! use quorate_core::store::v3::{Op, Put, Request};
+//! use quorate_runtime::Options;
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let (node, running) = quorate_runtime::start(Options::new("app.quorate")).await?;
+//! let request = Request::Kv(Op::Put(Put {
+//!     key: "/greeting".into(),
+//!     value: "hello".into(),
+//!     ..Put::default()
+//! }));
+//! request.validate(128)?;
+//! node.v3(request.into(), None).await?;
+//! running.stop().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! | Item | Purpose |
+//! |---|---|
+//! | [`Options`] | The member's configuration, with the server's defaults |
+//! | [`start`] | Opens or creates the data directory, and starts the member |
+//! | [`Node`] | Reads, writes and watches; status and metrics |
+//! | [`Running`] | Stops the member, or reports why it has stopped ([`StopError`]) |
+//! | [`Inspection`] | Reports what `start` would do, without a start |
+//!
+//! Requests and replies are types of [`quorate_core`]. The manual's page "Embedding" has a whole
+//! program, and the steps for a cluster of several members.
+//!
+//! # How it works
+//!
+//! Decisions are made in `quorate-core`, where the simulator tests them, and `quorate-storage`
+//! writes the files. This crate gives both their threads and clocks, and connects the members.
 //!
 //! ```text
 //!   Node ── mail ──▶ inbox ──▶ driver (a thread or a task), which owns the Replica
@@ -9,8 +42,6 @@
 //!    └ channels       └──────── log thread ───── checkpoint thread ── history thread
 //!                                  │ wal/               │ tables.N/ history/  │ history/
 //! ```
-//!
-//! [`start`] starts a member, [`Node`] sends it requests, and [`Running`] stops it.
 //!
 //! The glossaries of [`quorate_core`] ("core") and [`quorate_storage`] apply. This crate adds:
 //!
@@ -43,6 +74,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
+//! | `internal` | Exports what only quorate's own programs need; not a stable API |
 //! | `lifecycle`, `prepare` | Startup and shutdown |
 //! | `inspection` | Gathers the facts from which core decides how to start |
 //! | `node`, `driver` | The public handle; the event loop that owns the replica |
@@ -52,8 +84,7 @@
 //! | `storage`, `status` | Creating and opening the data directory; status reports |
 //! | `config` | Options |
 //! | `transport` | QUIC connections to peers |
-//! | `metrics`, `identity`, `error`, `times`, `util` | Shared building blocks |
-//! | `tls` | Re-exports from the inner crate `quorate-tls` |
+//! | `metrics`, `identity`, `origin`, `error`, `times`, `util` | Shared building blocks |
 #![forbid(unsafe_code)]
 
 mod cluster;
@@ -62,6 +93,8 @@ mod driver;
 mod error;
 mod identity;
 mod inspection;
+#[doc(hidden)]
+pub mod internal;
 mod lifecycle;
 mod mailbox;
 mod metrics;
@@ -74,7 +107,6 @@ mod storage;
 #[cfg(test)]
 mod tests;
 mod times;
-pub mod tls;
 mod transport;
 mod util;
 mod workers;
@@ -83,47 +115,13 @@ pub use config::Options;
 pub use error::{Damage, StartError, StopError};
 pub use inspection::Inspection;
 pub use lifecycle::{Running, start};
-pub use mailbox::LazyRead;
-pub use mailbox::unread::UnreadMeter;
 pub use mailbox::v3::V3Header;
 pub use mailbox::watcher::{Notice, WatchEnd, WatchItem, Watcher};
-pub use metrics::{CONTENT_TYPE, Metrics, encode as encode_metrics};
-pub use node::backup_log::LogPage;
-pub use node::history::{History, UnknownRevision};
-pub use node::purge::DefragmentError;
-#[doc(hidden)]
-pub use node::rules::{RateWait, ReservedQuota};
+pub use metrics::Metrics;
 pub use node::v3::{V3Error, V3Response};
-pub use node::watch_stream::{WatchChannel, WatchStream};
+pub use node::watch_stream::WatchStream;
 pub use node::{Node, WatchError};
-pub use quorate_storage::log_batch::{LogBatch, LogPosition};
 pub use quorate_storage::replaced::Successor;
-pub use quorate_util::{DnsCache, LogThrottle};
-pub use status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
 pub use status::traffic::{Follower, Latency, Rate, Traffic};
 pub use status::view::View;
-pub use storage::backup_ages::BackupKind;
-#[doc(hidden)]
-pub use storage::directory::contents::{is_in_use, is_replaced, member_in};
-pub use storage::directory::disk_id;
-pub use storage::directory::offline::{read_maybe_running, read_stopped};
-pub use storage::directory::restore::{RestoreOptions, is_restored, restore};
-pub use storage::directory::state::{
-    DirectoryState, bootstrap_token, is_formatted, is_initialized,
-};
-pub use storage::directory::wal_dir::MisplacedLog;
-pub use storage::directory::wal_dir::log_owners;
-#[doc(hidden)]
-pub use storage::force_new::{forced_from, skip_log_entries};
-pub use storage::local_state::LocalState;
-pub use times::time_map::{Located, TimeMap};
-#[doc(hidden)]
-pub use transport::{
-    MemberQuery, MemberQueryError, PeerPhase, Rendezvous, RendezvousDialer, Transfer,
-};
-pub use transport::{PeerError, PeerErrorKind, PeerTls, PeerTlsOptions};
-pub use util::fair_semaphore::Owner;
-#[doc(hidden)]
-pub use util::fair_semaphore::{FairPermit, FairSemaphore};
-#[doc(hidden)]
-pub use util::runtime_thread::RuntimeThread;
+pub use transport::{PeerTls, PeerTlsOptions};

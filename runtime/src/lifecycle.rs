@@ -11,10 +11,10 @@ use std::thread::{self, Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use quorate_core::Replica;
 use quorate_core::membership::ClusterOptions;
 use quorate_core::snapshot::TransferLimits;
 use quorate_core::space::{MergePolicy, SpaceLimits};
+use quorate_core::{Replica, RequestError};
 use quorate_storage::disk::Disk;
 use quorate_storage::os::Os;
 use quorate_storage::replaced;
@@ -56,6 +56,9 @@ const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The pause between attempts to catch up, as while there is no leader.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(500);
+
 /// Starts the member in `options.data_dir`, formatting the directory if it is new.
 ///
 /// Returns once the member is initialized and running. A new cluster waits for all its initial
@@ -76,7 +79,7 @@ pub(crate) async fn start_in(options: Options, disk: Disk) -> Result<(Node, Runn
     let inbox = Arc::new(Inbox::new(options.inbox_max));
     let (ended, end) = oneshot::channel();
     let (started, start) = oneshot::channel();
-    let path = options.data_dir.clone();
+    let (path, starts_hash_checks) = (options.data_dir.clone(), options.starts_hash_checks);
     let member = {
         let inbox = Arc::clone(&inbox);
         // Peer traffic gets its own thread and runtime, unless the caller's is to be used.
@@ -104,7 +107,20 @@ pub(crate) async fn start_in(options: Options, disk: Disk) -> Result<(Node, Runn
         .map_err(|e| StartError::io("start a thread for", &path, e))?;
     let started = start.await;
     let node = started.expect("the member's thread reports the result of startup")?;
+    if starts_hash_checks {
+        tokio::spawn(check_hashes_when_caught_up(node.clone()));
+    }
     Ok((node, running))
+}
+
+async fn check_hashes_when_caught_up(node: Node) {
+    loop {
+        match node.catch_up().await {
+            Ok(()) => return node.check_hashes().await,
+            Err(RequestError::Stopping) => return,
+            Err(_) => tokio::time::sleep(CATCH_UP_PAUSE).await,
+        }
+    }
 }
 
 /// A running member. Dropping this requests a shutdown without waiting for it.
@@ -192,7 +208,7 @@ fn member_main(
         (*data_dir).clone(),
         &recovered.files.tables,
         recovered.opening.birth.cluster_id(),
-        Some(options.backup_log_bytes),
+        options.backup_log_bytes,
         workers.links(inbox, Arc::clone(&metrics.storage)),
     );
     let backup_ages = BackupAges::default();

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue};
 use quorate_core::session::Need;
-use quorate_runtime::{Diagnostics, Node};
+use quorate_runtime::Node;
+use quorate_runtime::internal::Diagnostics;
 
 use crate::admission::Record;
 use crate::auth::authorize::{Authorizer, Denied, Permit};

@@ -1,5 +1,7 @@
 //! Runs core's [`HashCheck`]: sends its messages, logs its results and publishes its alarm.
 
+use std::time::Duration;
+
 use quorate_core::hash_check::{Alarm, Comparison, HashCheck, Output};
 use quorate_core::replica::Input;
 use quorate_core::{Instant, NodeId};
@@ -8,6 +10,9 @@ use tracing::{debug, error, info};
 
 use super::Driver;
 use crate::mailbox::{HashCheckMail, Reply};
+
+/// The time between comparisons of the members' state hashes, which read no data.
+const INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct HashCheckState {
     pub(super) check: HashCheck,
@@ -28,9 +33,9 @@ impl Driver {
     pub(super) fn handle_hash_check_mail(&mut self, now: Instant, mail: HashCheckMail) {
         let state = &mut self.hashes;
         match mail {
-            HashCheckMail::Start => state.check.start(self.replica.store().applied().index),
-            HashCheckMail::Schedule { interval, done } => {
-                state.check.schedule(now, interval);
+            HashCheckMail::Start { done } => {
+                state.check.start(self.replica.store().applied().index);
+                state.check.schedule(now, Some(INTERVAL));
                 state.waiting.retain(|it| !it.is_closed());
                 state.waiting.push(done);
             }

@@ -138,13 +138,9 @@ pub(crate) enum Mail {
 }
 
 pub(crate) enum HashCheckMail {
-    /// Starts responding to the peers' comparisons, for the indexes from the applied one on.
-    Start,
-    /// Compares now, and then at each `interval`. `done` is signaled after the first comparison.
-    Schedule {
-        interval: Option<Duration>,
-        done: oneshot::Sender<()>,
-    },
+    /// Starts responding to the peers' comparisons, for the indexes from the applied one on, and
+    /// compares periodically. `done` is signaled after the first comparison.
+    Start { done: oneshot::Sender<()> },
     /// Clears the `CORRUPT` alarm for `member` or, without one, the alarm that names no member.
     Disarm {
         member: Option<NodeId>,
@@ -197,13 +193,13 @@ impl Mail {
 
 /// The result of [`Node::read_lazy`](crate::Node::read_lazy).
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct LazyRead {
     /// The node that was read, without children.
     pub response: Response,
     /// The children, if the node is a directory.
     pub listing: Option<Listing>,
-    /// See [`Node::read_aged`](crate::Node::read_aged).
+    /// How stale a local read may be: the time since this member last heard from its leader or, as
+    /// the leader, from a quorum. `None` if it has known no leader since it started.
     pub age: Option<Duration>,
 }
 

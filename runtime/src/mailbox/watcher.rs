@@ -138,6 +138,30 @@ impl Watcher {
         Poll::Ready(item)
     }
 
+    /// Returns credit in batches of half the total, so that a reader that keeps up never stalls and
+    /// the driver gets one message for many events.
+    fn return_credit(&mut self, item: Option<&WatchItem>) {
+        if matches!(item, Some(WatchItem::Progress(_))) {
+            self.awaits_progress = false;
+        }
+        let Some(WatchItem::Event(notice)) = item else {
+            return;
+        };
+        if let Some(events) = self.credit.consume(notice.event.credits(CREDIT_BYTES)) {
+            let watch = self.id;
+            self.send(Mail::Input(Input::Credit { watch, events }));
+        }
+    }
+
+    fn send(&self, mail: Mail) {
+        // If the driver has stopped, the watch has ended anyway.
+        let _ = self.shared.inbox.send(mail);
+    }
+}
+
+/// The server's accounting of its clients' memory.
+#[doc(hidden)]
+impl Watcher {
     /// Sets the callback to which [`Node::report_unread_events`](crate::Node::report_unread_events)
     /// reports the memory of the unread events. The last item counts until the next one is
     /// requested.
@@ -164,26 +188,6 @@ impl Watcher {
             Some(_unread) => Bytes::from_owner(Metered { encoded, _unread }),
             None => encoded,
         }
-    }
-
-    /// Returns credit in batches of half the total, so that a reader that keeps up never stalls and
-    /// the driver gets one message for many events.
-    fn return_credit(&mut self, item: Option<&WatchItem>) {
-        if matches!(item, Some(WatchItem::Progress(_))) {
-            self.awaits_progress = false;
-        }
-        let Some(WatchItem::Event(notice)) = item else {
-            return;
-        };
-        if let Some(events) = self.credit.consume(notice.event.credits(CREDIT_BYTES)) {
-            let watch = self.id;
-            self.send(Mail::Input(Input::Credit { watch, events }));
-        }
-    }
-
-    fn send(&self, mail: Mail) {
-        // If the driver has stopped, the watch has ended anyway.
-        let _ = self.shared.inbox.send(mail);
     }
 }
 

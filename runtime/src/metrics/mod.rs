@@ -53,6 +53,19 @@ pub struct Metrics {
 }
 
 impl Metrics {
+    /// Encodes all metrics in Prometheus text format 0.0.4, as etcd does.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        self.longest_pause_gauge
+            .set(self.longest_pause().as_secs_f64());
+        (self.space.oldest_operation).set(oldest_operation().as_secs_f64());
+        let registry = lock(&self.registry);
+        encode(&registry)
+    }
+}
+
+#[doc(hidden)]
+impl Metrics {
     pub(crate) fn new() -> Self {
         let mut registry = Registry::default();
         let raft = RaftMetrics::registered(&mut registry);
@@ -87,16 +100,6 @@ impl Metrics {
     /// Registers additional metrics in this member's registry.
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
         add(&mut lock(&self.registry))
-    }
-
-    /// Encodes all metrics in Prometheus text format 0.0.4 ([`CONTENT_TYPE`]), as etcd does.
-    #[must_use]
-    pub fn encode(&self) -> String {
-        self.longest_pause_gauge
-            .set(self.longest_pause().as_secs_f64());
-        (self.space.oldest_operation).set(oldest_operation().as_secs_f64());
-        let registry = lock(&self.registry);
-        encode(&registry)
     }
 
     /// The longest time the driver took for one round since start or [`Metrics::reset_pause`].

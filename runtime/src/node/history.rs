@@ -7,16 +7,12 @@ use quorate_core::store::v3::{HistoryGone, HistoryPage, HistoryQuery, HistoryVie
 use quorate_core::store::{HistoryLost, SliceEvents, SliceId, SliceReader};
 use quorate_core::{ClusterTime, RequestError};
 use quorate_storage::history::KeyScan;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::Node;
-use super::v3::V3Error;
-use super::v3::run_in_turn;
 use crate::mailbox::Shared;
-use crate::mailbox::v3::QUEUED_SCANS_MAX;
 use crate::times::time_map::Located;
 use crate::times::timeline::Dates;
-use crate::util::fair_semaphore::Owner;
 
 /// How often to check whether history has caught up. It lags while a large removal is recorded.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(10);
@@ -32,7 +28,6 @@ pub struct History {
 
 /// Why the revision at a time is not known. Times are Unix times in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum UnknownRevision {
     /// The time precedes the history, or the times that this member knows.
     TooOld {
@@ -56,57 +51,7 @@ pub enum UnknownRevision {
 }
 
 impl Node {
-    /// Calls `read` on a blocking thread, with a history that includes every write acknowledged
-    /// before this call.
-    ///
-    /// # Errors
-    /// As [`Node::v3`] for a read.
-    pub async fn read_history<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&History) -> T + Send + 'static,
-    ) -> Result<T, V3Error> {
-        self.read_history_for(Owner::Client(None), read).await
-    }
-
-    /// Like [`Node::read_history`], but shares the threads fairly between `owner` and other users
-    /// or connections.
-    ///
-    /// # Errors
-    /// As [`Node::v3`] for a read.
-    pub async fn read_history_for<T: Send + 'static>(
-        &self,
-        owner: Owner,
-        read: impl FnOnce(&History) -> T + Send + 'static,
-    ) -> Result<T, V3Error> {
-        self.v3_ready().await?;
-        self.catch_up().await?;
-        let (limits, revision) = (&self.shared.v3, self.v3_header().revision);
-        if limits.history_scans.is_full_for(&owner, QUEUED_SCANS_MAX) {
-            return Err(RequestError::Busy.into());
-        }
-        let reading = async {
-            let history = self.history_through(revision).await?;
-            let result = run_in_turn(&limits.history_scans, owner, move || read(&history)).await;
-            result.ok_or(RequestError::Stopping)
-        };
-        let result = timeout(self.shared.request_timeout, reading).await;
-        Ok(result.or(Err(RequestError::Dropped))??)
-    }
-
-    /// The Unix time in milliseconds that a change would get now, if this member knows the
-    /// leader's clock. It is exact on the leader. On a follower it may be too early, by as much as
-    /// the last entry was delayed, but never too late.
-    pub async fn history_time_ms(&self) -> Option<i64> {
-        let shared = Arc::clone(&self.shared);
-        let time = self.inspect(move |replica, now| {
-            let (store, stamp) = (replica.store(), replica.raft().cluster_time(now));
-            let timeline = shared.times.lock();
-            timeline.time_of(store.applied().term.0, stamp.max(store.clock()))
-        });
-        time.await.ok()?
-    }
-
-    async fn history_through(&self, revision: i64) -> Result<History, RequestError> {
+    pub(super) async fn history_through(&self, revision: i64) -> Result<History, RequestError> {
         loop {
             let shared = Arc::clone(&self.shared);
             let capture = self.inspect(move |replica, now| {
@@ -150,14 +95,12 @@ impl History {
     }
 
     /// See [`KeyScan::new`].
-    #[doc(hidden)]
     #[must_use]
     pub fn key_scan(&self, after: i64, prefix: &[u8]) -> KeyScan {
         KeyScan::new(&self.shared.storage.history, &self.view, after, prefix)
     }
 
     /// See [`KeyScan::advance`]. The scan may come from an earlier history of this member.
-    #[doc(hidden)]
     pub fn advance(&self, scan: &mut KeyScan, report: &mut dyn FnMut(&[u8], u64, u64)) {
         scan.advance(&self.shared.storage.history, report);
     }

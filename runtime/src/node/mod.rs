@@ -1,31 +1,30 @@
-//! The public handle for sending requests to a member.
+//! The handle for sending requests to a member.
+//!
+//! The methods in `requests`, `access`, `admin` and `backup` serve only quorate's own programs.
+//! Each of those files has one `impl Node`, which is hidden from the documentation.
 
-mod auth_turn;
-pub(crate) mod backup_log;
-mod cluster;
-mod hash_check;
+pub(crate) mod access;
+pub(crate) mod admin;
+pub(crate) mod backup;
 pub(crate) mod history;
 mod large_result;
-mod local_state;
-pub(crate) mod purge;
-pub(crate) mod rules;
+mod requests;
 pub(crate) mod v3;
 pub(crate) mod watch_stream;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use quorate_core::store::{
-    Auth, Body, Command, Consistency, Filter, Header, Path, Query, Response, Snapshot,
-};
-use quorate_core::{BootstrapRecord, Duration, Failover, Index, NodeId, RequestError, V2Index};
+use quorate_core::membership::Membership;
+use quorate_core::raft::Entry;
+use quorate_core::store::{Body, Command, Filter, Header, Query, Response};
+use quorate_core::{Failover, Index, Replica, RequestError, V2Index};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::mailbox::inbox::Refused;
 use crate::mailbox::watcher::{WatchEnd, Watcher};
-use crate::mailbox::{LazyRead, Mail, Reply, Shared};
+use crate::mailbox::{Mail, Reply, Shared};
 use crate::metrics::Metrics;
 use crate::status::view::View;
 
@@ -48,23 +47,6 @@ impl Node {
             failover: Failover::default(),
             deadline: None,
         }
-    }
-
-    /// Returns a handle with the given `failover`, which decides how soon an
-    /// [impairment](Node::impairment) ends its requests and watches. By default, that is at once.
-    #[must_use]
-    pub fn with_failover(&self, failover: Failover) -> Self {
-        Self {
-            failover,
-            ..self.clone()
-        }
-    }
-
-    /// Returns a handle whose v3 writes do not start at or after `deadline`. One that has started
-    /// by then may still take effect.
-    #[must_use]
-    pub fn with_deadline(self, deadline: Option<Instant>) -> Self {
-        Self { deadline, ..self }
     }
 
     /// Proposes a write, and returns once it is durable on a majority and applied on this member.
@@ -93,20 +75,6 @@ impl Node {
     ///
     /// See [`RequestError`]. A read is always safe to retry.
     pub async fn read(&self, query: Query) -> Result<Response, RequestError> {
-        self.read_aged(query).await.map(|(response, _)| response)
-    }
-
-    /// Like [`Node::read`], and also returns how stale a local read may be: the time since this
-    /// member last heard from its leader or, as the leader, from a quorum. That is `None` if it has
-    /// known no leader since it started.
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::read`].
-    pub async fn read_aged(
-        &self,
-        query: Query,
-    ) -> Result<(Response, Option<Duration>), RequestError> {
         let mut read = self.read_lazy(query).await?;
         if let (Body::Found(tree), Some(listing)) = (&mut read.response.body, read.listing) {
             let is_large = listing.size_hint().1 > Some(INLINE_NODES_MAX);
@@ -118,58 +86,7 @@ impl Node {
                 _ => listing.into_children(),
             };
         }
-        Ok((read.response, read.age))
-    }
-
-    /// As [`Node::read_aged`], but returns a directory's children as an iterator over a snapshot,
-    /// so that they need not be held in memory together.
-    ///
-    /// # Errors
-    /// As [`Node::read`].
-    pub async fn read_lazy(&self, query: Query) -> Result<LazyRead, RequestError> {
-        let (reply, response) = oneshot::channel();
-        let reply = Reply::Read(reply);
-        self.offer(Mail::Read {
-            query,
-            reply,
-            failover: self.failover,
-        })?;
-        response.await.unwrap_or(Err(RequestError::Dropped))
-    }
-
-    /// A snapshot of what this member has applied. It is linearizable after [`Node::catch_up`].
-    ///
-    /// # Errors
-    /// As [`Node::read`].
-    pub async fn snapshot(&self) -> Result<Snapshot, RequestError> {
-        let query = Query {
-            path: Path::root(),
-            recursive: false,
-            consistency: Consistency::Local {
-                at_least: V2Index::ZERO,
-            },
-        };
-        let listing = self.read_lazy(query).await?.listing;
-        Ok(listing.expect("the root is a directory").snapshot().clone())
-    }
-
-    /// The size of the live data, as the quota counts it.
-    #[must_use]
-    pub fn live_bytes(&self) -> u64 {
-        self.shared.space.live_bytes.load(Ordering::Relaxed)
-    }
-
-    /// The quota for live data, if there is one.
-    #[must_use]
-    pub fn quota_bytes(&self) -> Option<u64> {
-        self.shared.space.quota_bytes
-    }
-
-    /// The total bytes that writes have overwritten, removed or copied in memory. Its growth since
-    /// a snapshot was taken bounds the memory that only that snapshot keeps alive.
-    #[must_use]
-    pub fn displaced_bytes(&self) -> u64 {
-        self.shared.space.displaced_bytes.load(Ordering::Relaxed)
+        Ok(read.response)
     }
 
     /// Watches for events from the v2 index `since` on, or from now on. Returns once the watch is
@@ -188,38 +105,6 @@ impl Node {
             .await
     }
 
-    /// Like [`Node::watch`], for a long poll, which needs one event. No second one is prefetched.
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::watch`].
-    pub async fn watch_once(
-        &self,
-        filter: Filter,
-        since: Option<V2Index>,
-    ) -> Result<(Header, Watcher), WatchError> {
-        self.watch_with_credit(filter, since, 1).await
-    }
-
-    /// Waits until this member has applied everything that was committed before the call.
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::read`]. It is safe to retry.
-    pub async fn catch_up(&self) -> Result<(), RequestError> {
-        // A linearizable read of any key has this effect.
-        let query = Query {
-            path: Path::root().child(b"_"),
-            recursive: false,
-            consistency: Consistency::Linearizable,
-        };
-        match self.read_lazy(query).await {
-            // "Key not found" is also a linearizable result.
-            Ok(_) | Err(RequestError::Store { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
     /// The member's current Raft status, store counters and published members.
     ///
     /// # Errors
@@ -229,61 +114,11 @@ impl Node {
         self.report(|reply| Mail::View { reply }).await
     }
 
-    /// Asks this leader to transfer leadership to `to`, without waiting. [`Node::view`] shows
-    /// whether it succeeded.
-    ///
-    /// # Errors
-    ///
-    /// [`RequestError::Stopping`] once the member has stopped.
-    pub fn transfer(&self, to: NodeId) -> Result<(), RequestError> {
-        let reply = Reply::Plain(oneshot::channel().0);
-        self.offer(Mail::TransferLeadership { to, reply })
-    }
-
-    /// This member's ID.
+    /// The membership that this member has applied. It includes every change that was made
+    /// through this member and has been acknowledged.
     #[must_use]
-    pub fn id(&self) -> NodeId {
-        self.shared.id
-    }
-
-    /// The cluster ID.
-    #[must_use]
-    pub fn cluster_id(&self) -> u64 {
-        self.shared.bootstrap.cluster_id()
-    }
-
-    /// The initial members. See [`Node::membership`] for the current ones.
-    #[must_use]
-    pub fn birth(&self) -> &BootstrapRecord {
-        &self.shared.bootstrap
-    }
-
-    /// The users and roles that this member has applied. A change made through this member is
-    /// visible here before its response is sent.
-    #[must_use]
-    pub fn auth(&self) -> Arc<Auth> {
-        self.shared.auth.load_full()
-    }
-
-    /// After a restart, the users and roles at the end of this member's log, until it has applied
-    /// them again. A request must satisfy these too. Read them before [`Node::auth`].
-    #[must_use]
-    pub fn recovered_auth(&self) -> Option<Arc<Auth>> {
-        let recovered = self.shared.recovered_auth.load();
-        recovered.as_ref().map(|it| Arc::clone(&it.auth))
-    }
-
-    /// The version of [`Node::auth`], which is cheaper to read.
-    #[must_use]
-    pub fn auth_version(&self) -> Index {
-        self.shared.auth.load().changed()
-    }
-
-    /// Signals each later change of [`Node::auth`], before any watch receives an event that follows
-    /// the change in the log.
-    #[must_use]
-    pub fn auth_changes(&self) -> tokio::sync::watch::Receiver<()> {
-        self.shared.auth_changes.subscribe()
+    pub fn membership(&self) -> Arc<Membership> {
+        self.shared.membership.load_full()
     }
 
     /// This member's metrics. Those that come from core are refreshed by [`Node::view`].
@@ -312,6 +147,17 @@ impl Node {
             Ok(Err(end)) => Err(WatchError::Ended(end)),
             Err(_) => Err(WatchError::Refused(RequestError::Stopping)),
         }
+    }
+
+    async fn inspect<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Replica, quorate_core::Instant) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let (reply, response) = oneshot::channel();
+        self.offer(Mail::Inspect(Box::new(move |replica, now| {
+            let _ = reply.send(read(replica, now));
+        })))?;
+        response.await.map_err(|_| RequestError::Stopping)
     }
 
     /// Requests a report. It is exempt from the inbox's limit, so that it works under overload.
@@ -348,4 +194,9 @@ fn request_error(why: Refused) -> RequestError {
         Refused::Full => RequestError::Busy,
         Refused::Closed => RequestError::Stopping,
     }
+}
+
+fn unapplied(replica: &Replica) -> impl Iterator<Item = &Entry> {
+    let first = replica.store().applied().index.next();
+    (first.0..).map_while(|index| replica.raft().entry(Index(index)))
 }

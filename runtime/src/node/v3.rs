@@ -1,4 +1,4 @@
-//! v3 requests through a [`Node`]. Large reads are evaluated here, outside the driver.
+//! v3 requests through a [`Node`]. Large reads are evaluated outside the driver.
 //!
 //! The driver responds with an [`Outcome`], which holds a snapshot of the store. Evaluating it
 //! builds the reply. A large evaluation runs on a blocking thread, once it has one of a few
@@ -14,7 +14,6 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use super::Node;
-use super::large_result::{LargeResult, evaluate};
 use crate::mailbox::Mail;
 use crate::mailbox::v3::{V3Header, V3Mail};
 use crate::util::fair_semaphore::{FairSemaphore, Owner};
@@ -49,47 +48,13 @@ pub enum V3Error {
 
 impl Node {
     /// Runs a validated v3 request. `admitted` is the version of the users and roles under which it
-    /// was authorized.
+    /// was authorized, or `None` for a request without a user.
     ///
     /// # Errors
     /// See [`V3Error`]. After `Dropped` or `ResultLost`, a write may have been applied.
     pub async fn v3(&self, call: Call, admitted: Option<Index>) -> Result<V3Response, V3Error> {
         let reader = || (Owner::Client(None), |_| async { Some(()) });
         Ok(self.v3_reserving(reader, call, admitted).await?.0)
-    }
-
-    /// Like [`Node::v3`]. Large reads share the blocking threads fairly between owners (users or
-    /// connections). `reader` is called only for such a read. It returns the owner, and a function
-    /// that reserves the memory for the evaluation or returns `None` to refuse it. The reservation
-    /// may wait, and is returned with the response.
-    ///
-    /// # Errors
-    /// As [`Node::v3`].
-    pub async fn v3_reserving<R, F, C>(
-        &self,
-        reader: impl FnOnce() -> (Owner, R),
-        call: Call,
-        admitted: Option<Index>,
-    ) -> Result<(V3Response, Option<C>), V3Error>
-    where
-        R: FnOnce(usize) -> F + Send + 'static,
-        F: Future<Output = Option<C>> + Send + 'static,
-        C: Send + 'static,
-    {
-        if self.v3_header().revision == 0 {
-            Box::pin(self.v3_ready()).await?;
-        }
-        let is_write = call.request.is_write();
-        let repeatable = (!is_write).then(|| Box::new((call.clone(), admitted)));
-        let (header, outcome) = self.submit_v3(call, admitted)?.await?;
-        if outcome.is_cheap() {
-            let reply = evaluate(&self.shared, outcome, &|| true)?;
-            return Ok((V3Response { header, reply }, None));
-        }
-        let read = repeatable.map(|it| *it);
-        let built =
-            Box::pin(LargeResult::new(self.clone(), (header, outcome), read).build(reader()));
-        built.await
     }
 
     /// Not an `async fn`, whose future would hold another copy of the call.
@@ -116,27 +81,11 @@ impl Node {
         })
     }
 
-    /// Runs large `work` on a blocking thread, in turn with the large reads and other work of all
-    /// owners. `None` if the runtime is shutting down.
-    pub async fn offload<T: Send + 'static>(
-        &self,
-        owner: Owner,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
-        run_in_turn(&self.shared.v3.scans, owner, work).await
-    }
-
-    /// The revision that this member has applied, and its term.
-    #[must_use]
-    pub fn v3_header(&self) -> V3Header {
-        self.shared.v3.header()
-    }
-
     /// Waits briefly until this member has applied the activation of v3.
     ///
     /// # Errors
     /// `NotCapable` if the cluster stays in an older format, and `Stopping` once the member has
-    /// stopped; otherwise as [`Node::catch_up`].
+    /// stopped; otherwise as [`Node::read`].
     pub async fn v3_ready(&self) -> Result<(), V3Error> {
         if self.shared.inbox.is_closed() {
             return Err(RequestError::Stopping.into());

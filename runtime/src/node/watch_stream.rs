@@ -33,26 +33,6 @@ pub struct WatchStream {
 }
 
 impl Node {
-    /// Opens a channel without watches. Call [`Node::v3_ready`] first.
-    #[must_use]
-    pub fn watch_channel(&self) -> WatchChannel {
-        let (sender, updates) = mpsc::unbounded_channel();
-        let backlog = Arc::default();
-        let channel = WatchChannel {
-            backlog: BacklogReader::new(Arc::clone(&backlog)),
-            node: self.clone(),
-            stream: self.shared.v3.next_id(),
-            updates,
-        };
-        channel.post(V3Mail::OpenStream(channel.stream, sender, backlog));
-        channel
-    }
-
-    /// Keeps the meters of all v2 watchers and v3 channels up to date. Never returns. Run it once.
-    pub async fn report_unread_events(&self) {
-        self.shared.backlogs.report().await;
-    }
-
     /// Opens a stream without watches. Call [`Node::v3_ready`] first.
     #[must_use]
     pub fn watch_stream(&self) -> WatchStream {
@@ -64,6 +44,19 @@ impl Node {
 }
 
 impl WatchChannel {
+    pub(super) fn new(node: &Node) -> Self {
+        let (sender, updates) = mpsc::unbounded_channel();
+        let backlog = Arc::default();
+        let channel = Self {
+            backlog: BacklogReader::new(Arc::clone(&backlog)),
+            node: node.clone(),
+            stream: node.shared.v3.next_id(),
+            updates,
+        };
+        channel.post(V3Mail::OpenStream(channel.stream, sender, backlog));
+        channel
+    }
+
     /// Sets the callback to which [`Node::report_unread_events`] reports the memory that unread
     /// events take beyond their watches' flow-control credit.
     pub fn set_meter(&mut self, meter: UnreadMeter) {
@@ -103,9 +96,7 @@ impl WatchChannel {
         // A driver that has stopped has also closed the queue of updates.
         let _ = self.node.shared.inbox.send(Mail::V3(mail));
     }
-}
 
-impl WatchChannel {
     fn open_watch(
         &self,
         filter: Watch,

@@ -105,7 +105,7 @@ fn write(data_dir: &DataDir, changes: &Changes) -> Tables {
     for closed in &changes.closed {
         history::write(&data_dir.history(), closed, Some(&mut writer)).expect("written");
     }
-    (tables.ingest_with(Some(writer), &mut changes.encode())).expect("ingested");
+    (tables.ingest(Some(writer), changes.encode())).expect("ingested");
     tables
 }
 

@@ -12,7 +12,6 @@ use crate::transport::PeerError;
 
 /// The result of [`Node::diagnostics`](crate::Node::diagnostics).
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Diagnostics {
     /// The applied membership, which includes the active cluster format.
     pub membership: Arc<Membership>,
@@ -43,7 +42,6 @@ pub struct Diagnostics {
 
 /// A member's progress with a purge, which erases history from its disk.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct PurgeStatus {
     /// The purge.
     pub purge: Purge,
@@ -55,7 +53,6 @@ pub struct PurgeStatus {
 
 /// Another member, as this one sees it.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct PeerStatus {
     /// Its `--name`.
     pub name: String,
@@ -79,7 +76,6 @@ pub struct PeerStatus {
 
 /// Disk usage of a data directory.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct DiskStatus {
     /// Whether this member has run out of space.
     pub is_full: bool,

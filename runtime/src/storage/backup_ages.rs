@@ -13,7 +13,6 @@ use crate::util::lock;
 
 /// A way to back up a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum BackupKind {
     /// A continuous backup, which reports its newest restorable state to every member.
     Continuous,

@@ -137,7 +137,6 @@ fn is_empty(state: &RecoveredState) -> bool {
 
 /// If the cluster of this data directory was forced from a survivor: the ID of the cluster that it
 /// has replaced, in hexadecimal, and the v2 index up to which it has that cluster's writes.
-#[doc(hidden)]
 #[must_use]
 pub fn forced_from(data_dir: &Path) -> Option<(String, u64)> {
     let Origin { cluster, index } = Origin::of_token(&bootstrap_token(data_dir)?)?;
@@ -168,7 +167,6 @@ fn interrupt_log(data_dir: &DataDir, mut state: RecoveredState) -> Result<(), St
 
 /// Applies and returns one empty entry, which a lone member uses to leave a gap in its log for
 /// continuous backups when it forces a new cluster.
-#[doc(hidden)]
 pub fn skip_log_entries(store: &mut Store) -> Vec<Entry> {
     let mut id = store.applied();
     id.index = id.index.next();
@@ -219,7 +217,7 @@ fn checkpoint(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, St
     for closed in &changes.closed {
         history::write(&slices, closed, None).map_err(|error| wal_error(slices.path(), error))?;
     }
-    let ingested = state.files.tables.ingest(changes.encode());
+    let ingested = state.files.tables.ingest(None, changes.encode());
     ingested.map_err(|error| StartError::Tables {
         path: data_dir.tables(state.files.generation),
         what: error.what,

@@ -10,7 +10,6 @@ use quorate_storage::layout::WAL;
 
 /// What one member holds. It may lack acknowledged writes, and include unacknowledged ones.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct LocalState {
     /// The state after the whole log.
     pub snapshot: Snapshot,

@@ -8,7 +8,8 @@ use quorate_core::wal::metadata_file;
 use quorate_harness::free_address;
 
 use super::*;
-use crate::{PeerError, PeerErrorKind, StopError};
+use crate::StopError;
+use crate::internal::{PeerError, PeerErrorKind};
 use quorate_storage::files::Directory;
 
 struct Host {
@@ -175,7 +176,7 @@ async fn a_cluster_outlives_its_first_member() {
         host.start().await;
     }
     c.wait_for_key("/first").await;
-    assert_eq!(c.node().member_named("a"), None);
+    assert!(!c.node().membership().members().contains_key(&id));
     a.start().await;
     a.expect_stop_after_removal().await;
 }
@@ -244,9 +245,20 @@ async fn a_member_that_waits_for_its_disk_is_not_taken_for_a_firewall() {
 }
 
 #[tokio::test]
+async fn members_compare_their_state_hashes_without_a_server() {
+    let [mut a, mut b] = ["a", "b"].map(Host::new);
+    (a.options.starts_hash_checks, b.options.starts_hash_checks) = (true, true);
+    a.start().await;
+    let _b = a.add(b).await;
+    let comparisons = &a.node().metrics().hashes.comparisons;
+    let equal = || comparisons.get_or_create(&[("result", "equal")]).get();
+    eventually("a comparison", async || (equal() > 0).then_some(())).await;
+}
+
+#[tokio::test]
 async fn leadership_moves_to_the_named_member() {
     let hosts = three().await;
-    let target = hosts[0].node().member_named("b").expect("a member");
+    let target = hosts[1].node().id();
     eventually("the transfer", async || {
         let leader = hosts[0].node().view().await.ok()?.status.leader?;
         let leader = hosts.iter().find(|host| host.node().id() == leader)?;

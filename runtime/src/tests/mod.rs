@@ -36,6 +36,8 @@ fn options(directory: &FilePath) -> Options {
         // The sizes must not depend on the machine.
         memory: None,
         scales_checkpoints: false,
+        // Its reads would add to the pending requests that tests count.
+        starts_hash_checks: false,
         wal: WalLimits {
             segment_bytes: 1 << 15,
             ready_segments: 1,

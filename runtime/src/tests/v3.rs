@@ -8,7 +8,8 @@ use quorate_core::store::v3::{
 use quorate_core::store::{Content, Put, When};
 
 use super::*;
-use crate::{Owner, WatchStream};
+use crate::WatchStream;
+use crate::internal::Owner;
 
 /// A value that gets a slice, a checkpoint and a value file of its own.
 fn large(text: &str) -> String {
@@ -59,14 +60,18 @@ async fn reads_of_the_past_open_no_files_of_other_keys() {
         assert_eq!(&*kvs[0].value, large(text).as_bytes());
     }
     let query = HistoryQuery::new(keys.clone(), HistoryPosition::new(5, 0));
-    let page = node.read_history(move |history| history.page(&query)).await;
+    let page = node
+        .read_history(Owner::Root, move |history| history.page(&query))
+        .await;
     let page = page.expect("running").expect("retained");
     let previous = page.events[0].change.prev_kv.as_ref().expect("overwritten");
     assert_eq!((&*previous.value, page.next), (large("2").as_bytes(), None));
 
     let mut query = HistoryQuery::new(keys.clone(), HistoryPosition::new(1, 0));
     query.lists_directories = true;
-    let page = node.read_history(move |history| history.page(&query)).await;
+    let page = node
+        .read_history(Owner::Root, move |history| history.page(&query))
+        .await;
     let page = page.expect("running").expect("retained");
     let paths = Vec::from_iter(page.events.iter().map(|it| &*it.change.kv.key));
     assert_eq!((paths, page.next), (vec![&b"/a"[..]], None));
@@ -116,7 +121,9 @@ async fn compacting_and_defragmenting_keep_history_and_a_purge_frees_it() {
     assert_eq!(kvs.len(), before.len());
     // `undo` reads these pages.
     let query = HistoryQuery::new(KeyRange::all(), HistoryPosition::new(2, 0));
-    let page = node.read_history(move |history| history.page(&query)).await;
+    let page = node
+        .read_history(Owner::Root, move |history| history.page(&query))
+        .await;
     let page = page.expect("running").expect("retained");
     assert_eq!(page.events[0].change.kv.mod_revision, 2);
 

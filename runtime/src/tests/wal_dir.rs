@@ -137,7 +137,8 @@ async fn an_interrupted_move_loses_nothing_and_blocks_no_other() {
         if stage == 4 {
             fs::rename(&new, &link).expect("renamed");
         }
-        let offline = crate::read_stopped(data.path(), Scratch::new().path()).expect("read");
+        let offline =
+            crate::internal::read_stopped(data.path(), Scratch::new().path()).expect("read");
         assert!(!offline.is_truncated, "{:?}", offline.log_error);
         if then == Then::Unmount {
             fs::rename(&disk, &away).expect("moved");

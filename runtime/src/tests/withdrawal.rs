@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 use quorate_core::replica::Impairment;
 
 use super::*;
-use crate::read_stopped;
+use crate::internal::read_stopped;
 
 async fn await_impairment(node: &Node, expected: Option<Impairment>) {
     let description = format!("the impairment {expected:?}");

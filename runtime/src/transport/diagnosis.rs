@@ -17,7 +17,6 @@ const QUIC_DATAGRAM_BYTES: u32 = 1200;
 
 /// Why a peer is not connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PeerError {
     /// The class of the cause.
     pub kind: PeerErrorKind,
@@ -27,7 +26,6 @@ pub struct PeerError {
 
 /// The class of a [`PeerError`], ordered from the least to the most specific.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum PeerErrorKind {
     /// The connection closed or broke.
     Disconnected,

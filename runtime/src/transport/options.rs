@@ -37,7 +37,6 @@ pub enum PeerTls {
 
 /// Further settings for [`PeerTls::Files`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PeerTlsOptions {
     /// `--peer-crl-file`: revoked peer certificates.
     pub crl: Option<PathBuf>,

@@ -15,7 +15,6 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A request from [`Node::query_member`](crate::Node::query_member).
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct MemberQuery {
     /// The request.
     pub request: Vec<u8>,
@@ -25,7 +24,6 @@ pub struct MemberQuery {
 
 /// Why a member has not responded to a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum MemberQueryError {
     /// There is no connection to the member.
     #[error("it is not connected")]

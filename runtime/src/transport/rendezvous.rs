@@ -73,7 +73,6 @@ pub(super) struct Shared {
 
 /// What runs at a peer URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PeerPhase {
     /// A [`Rendezvous`] with this status.
     Rendezvous(String),

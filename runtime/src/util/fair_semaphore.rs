@@ -13,7 +13,6 @@ type State = FairQueue<Owner, oneshot::Sender<()>>;
 
 /// The party on whose behalf work runs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Owner {
     /// The users with the root role.
     Root,

@@ -31,7 +31,9 @@ use crate::sync::lock;
 /// How long one request keeps the retention on, and the greatest age of a segment.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
-const BYTES_DEFAULT: u64 = 1 << 30;
+/// The default limit on the retained log.
+pub const BYTES_DEFAULT: u64 = 1 << 30;
+
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
 /// A read ends with the first batch beyond this size.
@@ -136,12 +138,7 @@ struct Segment {
 }
 
 impl BackupLog {
-    pub(crate) fn open(
-        directory: PathBuf,
-        cluster_id: u64,
-        bytes_max: Option<u64>,
-        disk: &Disk,
-    ) -> Self {
+    pub(crate) fn open(directory: PathBuf, cluster_id: u64, bytes_max: u64, disk: &Disk) -> Self {
         let requested = disk.metadata(&directory.join(REQUESTED));
         let mut files = Segments {
             disk: disk.clone(),
@@ -161,7 +158,7 @@ impl BackupLog {
             is_active: files.requested_at.is_some().into(),
             queue: Mutex::default(),
             files: Mutex::new(files),
-            bytes_max: bytes_max.unwrap_or(BYTES_DEFAULT),
+            bytes_max,
             disk: disk.clone(),
         }
     }
@@ -542,7 +539,7 @@ mod tests {
 
     fn open(directory: &Path, cluster_id: u64, bytes_max: u64) -> BackupLog {
         let directory = directory.join("log");
-        BackupLog::open(directory, cluster_id, Some(bytes_max), &Os::disk())
+        BackupLog::open(directory, cluster_id, bytes_max, &Os::disk())
     }
 
     fn batch(indexes: RangeInclusive<u64>) -> LogBatch {
@@ -596,7 +593,12 @@ mod tests {
     #[test]
     fn a_segment_that_may_outlive_its_deletion_is_synced() {
         let (directory, space) = (Scratch::new(), DiskSpace::default());
-        let log = BackupLog::open(directory.path().join("log"), 7, None, &space.disk());
+        let log = BackupLog::open(
+            directory.path().join("log"),
+            7,
+            BYTES_DEFAULT,
+            &space.disk(),
+        );
         log.request().unwrap();
         log.push(batch(2..=4));
         log.flush(false, false);

@@ -149,7 +149,7 @@ impl StartError {
         matches!(self, Self::Io { source, .. } if is_full(source))
     }
 
-    #[doc(hidden)]
+    /// An I/O error on `path`. `doing` completes "cannot …", as `"open"` does.
     pub fn io(doing: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Io {
             doing,
@@ -191,7 +191,6 @@ pub(crate) const RESTORE: &str = "Nothing was changed. Restore a backup with `qu
 
 impl Damage {
     /// Corruption that requires restoring a backup or replacing the member.
-    #[doc(hidden)]
     pub fn new(path: &Path, offset: Option<u64>, description: impl Into<String>) -> Self {
         Self {
             path: path.to_owned(),
@@ -202,7 +201,6 @@ impl Damage {
     }
 
     /// A required file is missing.
-    #[doc(hidden)]
     pub fn missing(path: &Path) -> Self {
         Self::new(path, None, "missing")
     }

@@ -31,7 +31,7 @@ enum Unpacked {
 
 /// Loads and verifies the store.
 pub fn load(tables: &Tables) -> Result<Store, String> {
-    let store = load_with(tables, tables.values())?;
+    let store = load_lossy(tables, tables.values())?;
     match store.lost_slice() {
         Some(_) => Err("a value in the latest history is corrupt".to_owned()),
         None => Ok(store),
@@ -40,7 +40,7 @@ pub fn load(tables: &Tables) -> Result<Store, String> {
 
 /// Like [`load`], but gives up history whose values are corrupt: see [`Store::lost_slice`]. The
 /// value files may be those of another copy of the tables.
-pub fn load_with(tables: &Tables, values: &Values) -> Result<Store, String> {
+pub fn load_lossy(tables: &Tables, values: &Values) -> Result<Store, String> {
     let (mut loader, mut scratch) = (Loader::default(), Vec::new());
     let (mut packed, mut is_empty) = (Vec::new(), true);
     scan(tables, |(key, row)| {

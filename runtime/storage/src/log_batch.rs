@@ -19,7 +19,6 @@ const BODY_BYTES_MAX: u64 = 1 << 30;
 /// Identifies a log entry. The stamp, its cluster time, tells apart two logs that reused a term and
 /// an index, as after a lone member's directory was replaced by an older copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LogPosition {
     /// The entry's index in the Raft log.
     pub index: u64,
@@ -52,7 +51,6 @@ impl LogPosition {
 
 /// Consecutive committed entries, and a summary of the state after them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LogBatch {
     /// The entry before the first one.
     pub after: LogPosition,
@@ -68,7 +66,6 @@ pub struct LogBatch {
 
 impl LogBatch {
     /// The entries that `replica` has applied since `after`; `None` if its log lacks some.
-    #[doc(hidden)]
     #[must_use]
     pub fn applied(
         replica: &Replica,

@@ -18,7 +18,7 @@ use crate::error::{Damage, StartError};
 use crate::files::Directory;
 use crate::history;
 use crate::layout::{HISTORY, Layout, wal_error};
-use crate::load::load_with;
+use crate::load::load_lossy;
 use crate::rows::Compaction;
 use crate::tables::Tables;
 use crate::values::Values;
@@ -172,7 +172,7 @@ fn open_tables(disk: &Disk, directory: &Path) -> Result<(Store, Tables), StartEr
     let values = values.map_err(|it| StartError::io("open the value files in", directory, it))?;
     let tables = Tables::open_existing(directory, Compaction::Background, Arc::new(values));
     let tables = tables.map_err(|error| error.at_startup(directory))?;
-    let store = load_with(&tables, tables.values());
+    let store = load_lossy(&tables, tables.values());
     let store = store.map_err(|what| Damage::new(directory, None, what))?;
     Ok((store, tables))
 }

@@ -147,13 +147,13 @@ pub struct Shared {
 
 impl Shared {
     /// Creates the shared state of a member that has recovered `tables`. The backup log takes at
-    /// most `backup_log_bytes`, by default 1 GiB.
+    /// most `backup_log_bytes`.
     #[must_use]
     pub fn new(
         layout: Layout,
         tables: &Tables,
         cluster_id: u64,
-        backup_log_bytes: Option<u64>,
+        backup_log_bytes: u64,
         links: Links,
     ) -> Self {
         let directory = layout.backup_log();

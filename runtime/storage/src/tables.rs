@@ -85,24 +85,20 @@ impl Tables {
     }
 
     /// Atomically and durably writes `changes`, which must be sorted by key. Returns the total size
-    /// of their keys and values.
-    pub fn ingest(&self, changes: impl IntoIterator<Item = Change>) -> Result<u64, TablesError> {
-        self.ingest_with(None, &mut changes.into_iter())
-    }
-
-    /// Like [`ingest`](Self::ingest). With a `writer`, it packs the rows, and makes all of that
-    /// writer's values durable before the rows are committed.
-    pub fn ingest_with(
+    /// of their keys and values. With a `writer`, it packs the rows, and makes all of that writer's
+    /// values durable before the rows are committed.
+    pub fn ingest(
         &self,
         writer: Option<Writer>,
-        changes: &mut dyn Iterator<Item = Change>,
+        changes: impl IntoIterator<Item = Change>,
     ) -> Result<u64, TablesError> {
-        let mut packer = Packer::new(&self.values, writer, changes);
+        let mut changes = changes.into_iter();
+        let mut packer = Packer::new(&self.values, writer, &mut changes);
         self.rows.ingest(&mut packer)?;
         Ok(packer.bytes)
     }
 
-    /// Like [`ingest_with`](Self::ingest_with), but `rows` replace the whole table store in
+    /// Like [`ingest`](Self::ingest), but `rows` replace the whole table store in
     /// `directory`, which must be closed.
     pub(crate) fn rewrite(
         directory: &Path,
@@ -137,7 +133,7 @@ impl Tables {
             }
         }
         if !changes.is_empty() {
-            self.ingest_with(Some(Writer::new(&self.values)), &mut changes.into_iter())?;
+            self.ingest(Some(Writer::new(&self.values)), changes)?;
         }
         Ok(last)
     }

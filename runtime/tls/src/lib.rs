@@ -1,12 +1,10 @@
 //! TLS code shared by peer and client connections: PEM files, reloading and verification.
 //!
 //! This crate is internal to quorate, and promises nothing: any release may change its API.
-//! Programs use `quorate_runtime::tls`, which re-exports the stable items.
 
 #![forbid(unsafe_code)]
 
 mod chain;
-mod compat;
 mod constraints;
 mod crl;
 mod crypto;
@@ -21,8 +19,6 @@ mod usage;
 mod verify;
 mod x509;
 
-#[doc(hidden)]
-pub use compat::{Checked, Renewed, Whose};
 pub use crypto::provider;
 pub use error::explain;
 pub use names::{NameRule, common_name, is_allowed_name, verify_host};

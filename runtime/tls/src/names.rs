@@ -12,8 +12,6 @@ use super::x509::parse;
 /// A name that a certificate must carry, besides being trusted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NameRule {
-    /// Any name.
-    Anybodys,
     /// This common name, or one in this comma-separated list: `--peer-cert-allowed-cn`.
     CommonName(String),
     /// A subject alternative name that matches this host.
@@ -23,7 +21,6 @@ pub enum NameRule {
 impl NameRule {
     pub(super) fn check(&self, cert: &CertificateDer<'_>) -> Result<(), Error> {
         match self {
-            Self::Anybodys => Ok(()),
             Self::CommonName(wanted) => match common_name(cert) {
                 Some(found) if is_allowed_name(wanted, &found) => Ok(()),
                 found => Err(reject(format!(

@@ -67,7 +67,6 @@ impl PemFile {
     /// # Errors
     ///
     /// The file cannot be read.
-    #[doc(hidden)]
     pub fn read_crl(path: Option<&Path>, ca: Option<&Path>) -> Result<Option<Self>, String> {
         let beside = ca.map(|it| it.with_extension("revoked.crl"));
         let path = path.or_else(|| beside.as_deref().filter(|it| it.exists()));

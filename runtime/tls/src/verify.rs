@@ -94,7 +94,6 @@ impl Verifier {
     }
 
     /// A copy for connecting to `host`, which need not be a valid TLS server name.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_host(&self, host: &str) -> Self {
         Self {
@@ -104,7 +103,6 @@ impl Verifier {
     }
 
     /// Whether a trusted CA has issued a client's certificate, whatever else is wrong with it.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_issued(
         &self,
@@ -119,7 +117,6 @@ impl Verifier {
 
     /// Whether the chain of an open connection has been revoked since its handshake. Expiry alone,
     /// or the removal of its CA, ends no connection.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((cert, intermediates)) = chain.split_first() else {
@@ -140,7 +137,6 @@ impl Verifier {
     ///
     /// # Errors
     /// The revocation list is gone, or older than that of `earlier`.
-    #[doc(hidden)]
     pub fn keeps_revocations_of(&self, earlier: &Self) -> Result<(), String> {
         let keys: Vec<_> = self.anchors.iter().map(|ca| &*ca.public_key).collect();
         let is_gone = self.crls.is_empty() && !earlier.crls.is_empty();

@@ -42,12 +42,6 @@ impl<K: Ord> LogThrottle<K> {
         self.admit_key(key, Instant::now()).is_some()
     }
 
-    /// The released name of [`Self::allow`].
-    #[doc(hidden)]
-    pub fn is_news(&self, what: K) -> bool {
-        self.allow(what)
-    }
-
     /// Returns `None` if the message must be suppressed, and otherwise the number of messages
     /// about `key` that were suppressed since the last one logged.
     pub fn admit_key(&self, key: K, now: Instant) -> Option<u64> {

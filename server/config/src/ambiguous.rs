@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{self, Path};
 
-use quorate_runtime::is_formatted;
+use quorate_runtime::internal::is_formatted;
 
 use super::flags::Flags;
 pub use super::hints::closest;

@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{self, Path, PathBuf};
 
-use quorate_runtime::{DirectoryState, is_formatted};
+use quorate_runtime::internal::{DirectoryState, is_formatted};
 
 use super::UsageError;
 use super::flags::{Flags, Layer};

@@ -8,8 +8,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use quorate_runtime::log_owners;
-use quorate_runtime::tls::PemFile;
+use quorate_runtime::internal::log_owners;
+use quorate_tls::PemFile;
 use quorate_util::files::read_limited;
 
 use super::access::{Hosts, Origins};

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 
-use quorate_runtime::tls::{PemFile, provider};
+use quorate_tls::{PemFile, provider};
 use quorate_util::encoding::decode_lossy;
 use quorate_util::files::read_limited;
 use ring::{digest, hmac};

@@ -178,11 +178,11 @@ fn host_name(text: &str) -> Result<ServerName<'static>, String> {
 
 /// The peer TLS flags that [`PeerTls`] has no fields for.
 pub(super) fn peer_options(flags: &Flags) -> Result<PeerTlsOptions, UsageError> {
-    let mut options = PeerTlsOptions::default();
-    options.crl = flags.path("peer-crl-file");
-    options.allowed_host = flags.read_given("peer-cert-allowed-hostname", host_name)?;
-    options.client_pair = pair(flags, "peer-client-")?;
-    Ok(options)
+    Ok(PeerTlsOptions {
+        crl: flags.path("peer-crl-file"),
+        allowed_host: flags.read_given("peer-cert-allowed-hostname", host_name)?,
+        client_pair: pair(flags, "peer-client-")?,
+    })
 }
 
 pub(super) fn versions(

@@ -13,7 +13,7 @@ use quorate_health::findings::{
     Advice, Archive, Finding, Fix, Lag, RestoreTest, Severity, Survey, Timeline, advertised_urls,
     assess, notes, own_tls_files, tolerance,
 };
-use quorate_runtime::LogBatch;
+use quorate_storage::log_batch::LogBatch;
 use serde_json::json;
 
 use crate::archive_flags::ReadOptions;

@@ -61,8 +61,8 @@ fn respond(collect: &Collect, path: &str) -> Response<Full<Bytes>> {
         *response.status_mut() = StatusCode::NOT_FOUND;
         return response;
     }
-    let kind = HeaderValue::from_static(quorate_runtime::CONTENT_TYPE);
+    let kind = HeaderValue::from_static(quorate_runtime::internal::CONTENT_TYPE);
     response.headers_mut().insert(CONTENT_TYPE, kind);
-    *response.body_mut() = quorate_runtime::encode_metrics(&collect()).into();
+    *response.body_mut() = quorate_runtime::internal::encode_metrics(&collect()).into();
     response
 }

@@ -12,7 +12,7 @@ use http::{Method, StatusCode};
 use quorate_backup::feed::{
     self, APPLIED, CLUSTER_ID, CURRENT_AT, DATED_AT, MARK, Mark, image, now_ms,
 };
-use quorate_runtime::{BackupKind, Owner};
+use quorate_runtime::internal::{BackupKind, Owner};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tracing::info;

@@ -11,7 +11,8 @@ use http::{HeaderValue, Method, StatusCode};
 use quorate_core::session::{Need, Permit};
 use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{Rule, Snapshot, Value};
-use quorate_runtime::{Node, Owner, V3Error};
+use quorate_runtime::internal::Owner;
+use quorate_runtime::{Node, V3Error};
 use quorate_util::task::spawn;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -176,39 +177,35 @@ impl Count {
     /// gone away causes no more work.
     async fn history(&self, is_root: bool) -> Result<HistorySpace, V3Error> {
         let query = self.query.clone();
-        let start = self
-            .node
-            .read_history_for(self.owner.clone(), move |history| {
-                // As in `/admin/history`, only root sees what a compaction has hidden.
-                let after = if is_root {
-                    -1
-                } else {
-                    history.view().compacted
-                };
-                (history.key_scan(after, &query.prefix), Tally::new(query))
-            });
+        let start = self.node.read_history(self.owner.clone(), move |history| {
+            // As in `/admin/history`, only root sees what a compaction has hidden.
+            let after = if is_root {
+                -1
+            } else {
+                history.view().compacted
+            };
+            (history.key_scan(after, &query.prefix), Tally::new(query))
+        });
         let (mut scan, mut tally) = start.await?;
         while !scan.is_finished() {
             let Self {
                 permit, visited, ..
             } = self.clone();
-            let pass = self
-                .node
-                .read_history_for(self.owner.clone(), move |history| {
-                    let permissions = permit.auth().permissions(permit.user());
-                    let (mut keys, began) = (0, Instant::now());
-                    while !scan.is_finished() && began.elapsed() < TURN {
-                        history.advance(&mut scan, &mut |key, changes, bytes| {
-                            keys += 1;
-                            if permissions.can_read(key, b"") {
-                                tally.add(key, changes, bytes);
-                            }
-                        });
-                    }
-                    // A pass that has only rebuilt an index is progress too.
-                    visited.fetch_add(keys.max(1), Ordering::Relaxed);
-                    (scan, tally)
-                });
+            let pass = self.node.read_history(self.owner.clone(), move |history| {
+                let permissions = permit.auth().permissions(permit.user());
+                let (mut keys, began) = (0, Instant::now());
+                while !scan.is_finished() && began.elapsed() < TURN {
+                    history.advance(&mut scan, &mut |key, changes, bytes| {
+                        keys += 1;
+                        if permissions.can_read(key, b"") {
+                            tally.add(key, changes, bytes);
+                        }
+                    });
+                }
+                // A pass that has only rebuilt an index is progress too.
+                visited.fetch_add(keys.max(1), Ordering::Relaxed);
+                (scan, tally)
+            });
             (scan, tally) = pass.await?;
         }
         let mut space = HistorySpace::default();

@@ -14,7 +14,8 @@ use http::{Method, StatusCode};
 use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
 use quorate_core::store::{Consistency, Path, Query};
-use quorate_runtime::{Diagnostics, Node, View};
+use quorate_runtime::internal::Diagnostics;
+use quorate_runtime::{Node, View};
 
 pub use quorate_client::is_probe;
 

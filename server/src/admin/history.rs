@@ -18,7 +18,8 @@ use quorate_core::session::Need;
 use quorate_core::store::v3::{
     HistoryEvent, HistoryPage, HistoryPosition, HistoryQuery, KeyRange, KeyValue,
 };
-use quorate_runtime::{History, UnknownRevision, V3Error};
+use quorate_runtime::V3Error;
+use quorate_runtime::internal::{History, UnknownRevision};
 use quorate_util::dates::rfc3339;
 use serde_json::json;
 
@@ -53,7 +54,7 @@ pub(crate) async fn changes(member: &Member, head: &Parts) -> Result<Reply, Fail
     };
     let _charge = reserve(head, query.bytes_max / 3 * 4).await?;
     let owner = owner::of_permit(&permit, None);
-    let read = member.node.read_history_for(owner, move |history| {
+    let read = member.node.read_history(owner, move |history| {
         let view = history.view();
         let oldest = match is_root {
             true => view.oldest,
@@ -116,7 +117,7 @@ pub(crate) async fn revision(member: &Member, head: &Parts) -> Result<Reply, Fai
     };
     let read = member
         .node
-        .read_history_for(owner, move |it| it.revision_at(at));
+        .read_history(owner, move |it| it.revision_at(at));
     let found = read.await.map_err(unavailable)?;
     authorizer.admit_any(Need::User).await?;
     let (reason, oldest_ms) = match found {
@@ -138,7 +139,9 @@ pub(crate) async fn revision(member: &Member, head: &Parts) -> Result<Reply, Fai
         Err(UnknownRevision::Ambiguous { first, second }) => {
             return Ok(ambiguous(at, first, second));
         }
-        Err(_) => ("the history of that time cannot be read".to_owned(), None),
+        Err(UnknownRevision::Gone(_)) => {
+            ("the history of that time cannot be read".to_owned(), None)
+        }
     };
     let message = format!("the revision at {} is unknown: {reason}", date(at));
     let document = json!({ "message": message, "oldestTimeMs": oldest_ms });

@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use quorate_core::membership::Membership;
 use quorate_core::{NodeId, RequestError};
 use quorate_health::status::public;
-use quorate_runtime::encode_metrics;
+use quorate_runtime::internal::encode_metrics;
 use serde_json::{Value, json};
 
 use super::health::{ReadCheck, failed_checks};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
-use quorate_runtime::MemberQuery;
+use quorate_runtime::internal::MemberQuery;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 

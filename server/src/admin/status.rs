@@ -10,7 +10,8 @@ use quorate_config::logging::{self, WINDOW};
 use quorate_core::replica::Impairment;
 use quorate_health::status::PurgeProgress;
 pub use quorate_health::status::{LoggedError, MemberStatus, PeerLink, Roles};
-use quorate_runtime::{Diagnostics, PeerStatus, View};
+use quorate_runtime::View;
+use quorate_runtime::internal::{Diagnostics, PeerStatus};
 use tokio::time::timeout;
 
 use crate::admin::{top, unavailable};

@@ -15,7 +15,8 @@ use quorate_core::Instant as CoreInstant;
 use quorate_core::session::{
     Admission, AdmissionOutput, Cause, Eviction, Measure, Vacancy, WriteWeight,
 };
-use quorate_runtime::{FairSemaphore, Node};
+use quorate_runtime::Node;
+use quorate_runtime::internal::FairSemaphore;
 use quorate_storage::metrics;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::session::{ChargeKind, QueuePlace};
-use quorate_runtime::UnreadMeter;
+use quorate_runtime::internal::UnreadMeter;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 

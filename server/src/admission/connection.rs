@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 
 use quorate_core::session::{Allowance, Direction, Measure, RATE_MIN};
-use quorate_runtime::Owner;
+use quorate_runtime::internal::Owner;
 use tokio::sync::SetOnce;
 
 use super::account::{Account, Holder};
@@ -59,7 +59,7 @@ impl ConnectionRecord {
             let user: Option<Arc<str>> = match owner {
                 Owner::Root => Some("root".into()),
                 Owner::User(name) => Some(format!("user {name}").into()),
-                Owner::Client(_) | _ => None,
+                Owner::Client(_) => None,
             };
             self.update(|core, id| core.trust(id, user.as_ref()));
             self.0.is_trusted.store(true, Relaxed);

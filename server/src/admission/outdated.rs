@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use quorate_core::store::v3::KeyValue;
 use quorate_core::store::{Snapshot, Value};
-use quorate_runtime::{Node, Owner};
+use quorate_runtime::Node;
+use quorate_runtime::internal::Owner;
 use tokio::time::sleep;
 
 use super::{Bulky, Charge, Record, lock};

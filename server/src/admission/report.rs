@@ -7,7 +7,7 @@ use http::HeaderName;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use quorate_runtime::LogThrottle;
+use quorate_util::LogThrottle;
 use tracing::warn;
 
 /// The header or trailer that tells a client which limit it has met.

@@ -10,7 +10,8 @@ use quorate_core::RequestError;
 use quorate_core::session::{BODY_COPIES, Demand, Quotas};
 use quorate_core::store::v3::Call;
 use quorate_core::store::{Auth, Command, Response, Rule, Store};
-use quorate_runtime::{Node, RateWait, V3Error};
+use quorate_runtime::internal::RateWait;
+use quorate_runtime::{Node, V3Error};
 
 use super::{Action, Limit, Record};
 use crate::sync::stopping;

@@ -5,7 +5,8 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-use quorate_runtime::{Node, Owner};
+use quorate_runtime::Node;
+use quorate_runtime::internal::Owner;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 

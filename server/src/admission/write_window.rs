@@ -6,7 +6,8 @@ use std::time::Duration;
 use quorate_core::RequestError;
 use quorate_core::session::WriteWeight;
 use quorate_core::store::v3::Request;
-use quorate_runtime::{FairPermit, Node, Owner};
+use quorate_runtime::Node;
+use quorate_runtime::internal::{FairPermit, Owner};
 use tokio::time::{Instant, timeout_at};
 
 use super::record::Record;

@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use http::HeaderValue;
 use http::request::Parts;
 use quorate_core::session::{Credentials as _, Identity, Need, Permit};
-use quorate_runtime::{Node, Owner};
+use quorate_runtime::Node;
+use quorate_runtime::internal::Owner;
 
 use super::authorize::Claim;
 use super::caller::{Caller, certificate_name};

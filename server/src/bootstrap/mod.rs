@@ -91,12 +91,12 @@ async fn discover_members(
         url,
         "querying the discovery service for the initial members"
     );
-    if !quorate_runtime::is_formatted(&member.data_dir) {
+    if !quorate_runtime::internal::is_formatted(&member.data_dir) {
         // Check first, so that a member that finds the cluster full creates no data directory.
         discovery.check_not_full(cluster).await?;
     }
     let member = member.clone();
-    let disk = spawn_blocking(move || quorate_runtime::disk_id(&member)).await;
+    let disk = spawn_blocking(move || quorate_runtime::internal::disk_id(&member)).await;
     let candidate = Candidate {
         id: disk.map_err(std::io::Error::from)??.to_string(),
         name: cluster.name.clone(),

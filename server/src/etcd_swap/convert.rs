@@ -12,7 +12,7 @@ use std::sync::Arc;
 use quorate_backup::etcd::{self, CONVERTED, DataDir, ReadOptions};
 use quorate_backup::format::{self, Reader, hex};
 use quorate_core::store::backup::Record;
-use quorate_runtime::{DirectoryState, RestoreOptions};
+use quorate_runtime::internal::{DirectoryState, RestoreOptions};
 use quorate_util::task::spawn_blocking;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
@@ -241,7 +241,7 @@ impl Directory {
             }
             Ok(record)
         });
-        quorate_runtime::restore(&staging, restore, records, || {
+        quorate_runtime::internal::restore(&staging, restore, records, || {
             converted.copy.hash = hex(digest.borrow().clone().finish().as_ref());
             converted.copy.live_bytes = live_bytes.get();
             converted.copy.checksum()

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use quorate_runtime::{LogThrottle, PeerPhase, Rendezvous, RendezvousDialer};
+use quorate_runtime::internal::{PeerPhase, Rendezvous, RendezvousDialer};
+use quorate_util::LogThrottle;
 use serde::{Deserialize, Serialize};
 use tokio::task::{AbortHandle, JoinSet};
 use tracing::{error, info, warn};

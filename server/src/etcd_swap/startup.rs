@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use quorate_backup::etcd::{self, CONVERTED};
 use quorate_core::start::{Conversion, EtcdData, EtcdDirectory};
-use quorate_runtime::DirectoryState;
+use quorate_runtime::internal::DirectoryState;
 use quorate_util::files;
 use quorate_util::task::spawn_blocking;
 use tracing::warn;

@@ -16,9 +16,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_client::tcp::connect as connect_tcp;
-use quorate_runtime::{DnsCache, LogThrottle};
-use quorate_util::random;
 use quorate_util::zones::resolvable;
+use quorate_util::{DnsCache, LogThrottle, random};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};

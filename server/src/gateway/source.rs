@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use http::StatusCode;
 use quorate_client::ApiClient;
 use quorate_client::members::{self, MemberUrls};
-use quorate_runtime::LogThrottle;
-use quorate_util::random;
+use quorate_util::{LogThrottle, random};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, warn};
 

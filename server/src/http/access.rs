@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
-use quorate_runtime::LogThrottle;
+use quorate_util::LogThrottle;
 use tracing::warn;
 
 pub use super::cross_site::OverTls;

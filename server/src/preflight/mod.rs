@@ -17,7 +17,8 @@ use std::path::Path;
 use quorate_backup::etcd::DIRECTORY_BACKUP;
 use quorate_config::ambiguous::purged_with_etcd;
 use quorate_core::start::{self, Action, Decision, Stage};
-use quorate_runtime::{DirectoryState, Inspection, StartError, is_formatted};
+use quorate_runtime::internal::{DirectoryState, is_formatted};
+use quorate_runtime::{Inspection, StartError};
 use quorate_storage::layout::WAL;
 
 use crate::config::{BootstrapMethod, Settings, UsageError};

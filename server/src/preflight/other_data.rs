@@ -6,7 +6,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf, absolute};
 
 use quorate_core::start::{OtherData, OtherKind, Permit};
-use quorate_runtime::{Inspection, Options, is_replaced, log_owners, member_in};
+use quorate_runtime::internal::{is_replaced, log_owners, member_in};
+use quorate_runtime::{Inspection, Options};
 use quorate_util::files;
 use tracing::debug;
 

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf, absolute};
 
 use quorate_runtime::PeerTls;
-use quorate_runtime::tls::{PemFile, Verifier};
+use quorate_tls::{PemFile, Verifier};
 use rustix::fs::{Access, access};
 
 use crate::config::{ClientTls, Listen, Settings};

@@ -38,6 +38,8 @@ pub(crate) fn runtime_options(settings: &Settings) -> Options {
         permit: super::permit::find(settings),
         cluster_format: settings.cluster_format,
         leader_priority: settings.leader_priority,
+        // A cluster converted from etcd must first agree on its password hashes.
+        starts_hash_checks: false,
         peer_listen: listen.flat_map(|one| one.addresses.clone()).collect(),
         peer_tls: settings.cluster.tls.clone(),
         peer_tls_options: settings.peer_tls.clone(),
@@ -84,6 +86,8 @@ mod tests {
         embedded.peer_listen.clone_from(&server.peer_listen);
         // It has no budget for clients, so it limits the number of watches.
         embedded.core.watches_max = usize::MAX;
+        // The server starts them itself.
+        embedded.starts_hash_checks = false;
         assert_eq!(embedded, server);
     }
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_runtime::RuntimeThread;
+use quorate_runtime::internal::RuntimeThread;
 use tokio::sync::watch;
 
 use crate::config::Listen;

@@ -8,7 +8,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use quorate_runtime::encode_metrics;
+use quorate_runtime::internal::encode_metrics;
 use quorate_storage::metrics;
 
 use crate::sync::lock;

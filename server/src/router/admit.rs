@@ -2,7 +2,7 @@
 //! requests of a proxy, and all of a member except v3 calls, which `v3::dispatch` admits.
 
 use http::request::Parts;
-use quorate_runtime::Owner;
+use quorate_runtime::internal::Owner;
 
 use crate::admin::health;
 use crate::admission::{ChargeKind, Record, Refused};

@@ -393,7 +393,7 @@ impl Router {
 
 fn has_common_name(head: &Parts, required: &str) -> bool {
     let name = head.extensions.get::<CommonName>();
-    name.is_some_and(|name| quorate_runtime::tls::is_allowed_name(required, &name.0))
+    name.is_some_and(|name| quorate_tls::is_allowed_name(required, &name.0))
 }
 
 /// The error status for an unsupported `Transfer-Encoding`, whose body would otherwise be misread

@@ -6,7 +6,8 @@ use std::time::Duration;
 use http::request::Parts;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use quorate_runtime::{Node, encode_metrics};
+use quorate_runtime::Node;
+use quorate_runtime::internal::encode_metrics;
 use tokio::time::Instant;
 
 use crate::config::Settings;

@@ -20,9 +20,6 @@ const ANNOUNCE_PAUSE: Duration = Duration::from_millis(20);
 
 const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The time between comparisons of the members' state hashes, which read no data.
-const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
 /// Spawns the tasks that publish, probe the peers and compare state hashes. The returned future
 /// completes when clients need not wait for them any longer.
 pub(super) fn announce(node: &Node, settings: &Settings) -> impl Future<Output = ()> + use<> {
@@ -114,8 +111,7 @@ async fn publish(node: Node, settings: Settings, may_serve: oneshot::Sender<()>)
 /// etcd, the members' password hashes may differ until `publish` has shared them.
 async fn check_hashes(node: Node, publishing: impl Future<Output = ()>, done: oneshot::Sender<()>) {
     publishing.await;
-    node.allow_hash_checks();
-    node.check_hashes(Some(HASH_CHECK_INTERVAL)).await;
+    node.check_hashes().await;
     let _ = done.send(());
 }
 

@@ -8,7 +8,7 @@ use std::fs;
 use std::io::{ErrorKind, Write as _};
 use std::path::PathBuf;
 
-use quorate_runtime::DirectoryState;
+use quorate_runtime::internal::DirectoryState;
 use quorate_util::{files, memory};
 use tracing::warn;
 

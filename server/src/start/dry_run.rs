@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{PathBuf, absolute};
 
 use quorate_core::start::{Action, Address, Decision, Need};
-use quorate_runtime::is_in_use;
+use quorate_runtime::internal::is_in_use;
 
 use crate::config::Settings;
 use crate::preflight::{Plan, Refusal, resources};

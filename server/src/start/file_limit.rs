@@ -13,7 +13,7 @@ pub fn room_for_connections(settings: &Settings) -> Result<usize, ServeError> {
     let files = raise_limit();
     let may_be_proxy = settings.proxy.is_wanted
         || settings.cluster.falls_back_to_proxy()
-            && !quorate_runtime::is_initialized(&settings.data_dir);
+            && !quorate_runtime::internal::is_initialized(&settings.data_dir);
     // A proxy may need an upstream connection for each client connection.
     let files_per_client = if may_be_proxy { 2 } else { 1 };
     let (available, wanted) = (

@@ -76,7 +76,7 @@ pub(crate) async fn start(given: &Settings, log_level: LogLevel) -> Result<Start
     let (mut plan, decision) = decide(given)?;
     // Listen before bootstrap, which can wait indefinitely, so that probes get a response.
     let mut listening = listen(&mut plan.settings)?;
-    let is_restored = quorate_runtime::is_restored(&plan.settings.data_dir);
+    let is_restored = quorate_runtime::internal::is_restored(&plan.settings.data_dir);
     let mode = match prepare(&mut plan, decision, listening.pod.as_deref()).await? {
         Role::Member => start_member(plan, is_restored, &mut listening, log_level).await?,
         Role::Proxy => start_proxy(&plan.settings, &mut listening).await?,

@@ -43,7 +43,9 @@ pub(super) async fn prepare(
     }
     // A conversion records the initial members in the directory.
     let is_converted = plan.etcd.data_dir().is_some_and(|it| holds_member(&it));
-    if is_converted || quorate_runtime::is_initialized(&settings.data_dir) && pod.is_none() {
+    if is_converted
+        || quorate_runtime::internal::is_initialized(&settings.data_dir) && pod.is_none()
+    {
         return Ok(Role::Member);
     }
     plan.etcd.warn_of_join();

@@ -4,7 +4,8 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use quorate_runtime::{DirectoryState, StartError, disk_id};
+use quorate_runtime::StartError;
+use quorate_runtime::internal::{DirectoryState, disk_id};
 use quorate_util::files;
 use quorate_util::task::spawn_blocking;
 

@@ -17,7 +17,7 @@ use std::{iter, thread};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use quorate_runtime::LogThrottle;
+use quorate_util::LogThrottle;
 use quorate_util::dates::rfc3339;
 use serde_json::json;
 use tokio::sync::{Notify, oneshot};

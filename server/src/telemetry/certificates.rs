@@ -8,7 +8,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 use quorate_health::status::Validity;
 use quorate_runtime::Node;
-use quorate_runtime::tls::PemFile;
+use quorate_tls::PemFile;
 use x509_parser::parse_x509_certificate;
 
 use crate::config::{ClientTls, Settings};

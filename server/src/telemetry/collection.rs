@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_runtime::FairSemaphore;
+use quorate_runtime::internal::FairSemaphore;
 use tokio::sync::Mutex;
 
 const CACHED_FOR: Duration = Duration::from_secs(1);

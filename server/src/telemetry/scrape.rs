@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
-use quorate_runtime::CONTENT_TYPE;
+use quorate_runtime::internal::CONTENT_TYPE;
 use quorate_util::task::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::Instant;

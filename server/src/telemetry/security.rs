@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use http::HeaderMap;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
-use quorate_runtime::LogThrottle;
+use quorate_util::LogThrottle;
 use quorate_util::text::shorten;
 use serde_json::{Value, json};
 use tracing::{info, warn};

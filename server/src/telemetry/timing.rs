@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use http::request::Parts;
 use http::{Method, StatusCode};
-use quorate_runtime::{LogThrottle, Node};
+use quorate_runtime::Node;
+use quorate_util::LogThrottle;
 use tracing::warn;
 
 use crate::admission::Record;

@@ -6,7 +6,7 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use quorate_config::logging::WINDOW;
 use quorate_health::status::{ClientCertificate, Trust, Validity, short_name};
-use quorate_runtime::tls::common_name;
+use quorate_tls::common_name;
 use rustls::pki_types::CertificateDer;
 use x509_parser::parse_x509_certificate;
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_health::status::Trust;
-use quorate_runtime::tls::{NameRule, PemFile, Source, Verifier, provider, verify_host};
+use quorate_tls::{NameRule, PemFile, Source, Verifier, provider, verify_host};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;

@@ -16,8 +16,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_runtime::LogThrottle;
-use quorate_runtime::tls::Reloader;
+use quorate_tls::Reloader;
+use quorate_util::LogThrottle;
 use quorate_util::task::spawn_blocking;
 use rustls::pki_types::CertificateDer;
 use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
@@ -318,7 +318,7 @@ mod tests {
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
         let mut roots = RootCertStore::empty();
         roots.add(cert.clone()).expect("a root");
-        let config = ClientConfig::builder_with_provider(quorate_runtime::tls::provider())
+        let config = ClientConfig::builder_with_provider(quorate_tls::provider())
             .with_safe_default_protocol_versions()
             .expect("versions")
             .with_root_certificates(roots)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{Connection, ConnectionError, Incoming, ServerConfig};
-use quorate_runtime::tls::explain;
+use quorate_tls::explain;
 use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use quorate_health::status::Cause;
-use quorate_runtime::tls::{explain, verify_host};
+use quorate_tls::{explain, verify_host};
 use rustls::pki_types::CertificateDer;
 use rustls::{AlertDescription, CertificateError, Error};
 

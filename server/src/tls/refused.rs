@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quorate_health::status::{Cause, short_name};
-use quorate_runtime::tls::{Verifier, common_name, explain};
+use quorate_tls::{Verifier, common_name, explain};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};

@@ -18,7 +18,8 @@ use quorate_core::store::{
     Access, Action, Append, Body, ClientRequest, Command, Compare, Consistency, Content, Delete,
     Event, Operation, Path, Put, Query, Response, Scope, Value, When,
 };
-use quorate_runtime::{LazyRead, Node, Owner};
+use quorate_runtime::Node;
+use quorate_runtime::internal::{LazyRead, Owner};
 use ring::digest;
 
 use super::error::{Code, Error};

@@ -5,7 +5,7 @@ use http::request::Parts;
 use http::{StatusCode, header};
 use quorate_core::ClusterTime;
 use quorate_core::store::{Listing, NodeState, Path, Tree};
-use quorate_runtime::Owner;
+use quorate_runtime::internal::Owner;
 
 use super::error::{Code, Error};
 use super::json;

@@ -10,7 +10,8 @@ use prost_reflect::MethodDescriptor;
 use quorate_core::RequestError;
 use quorate_core::session::{Need, Permit};
 use quorate_proto as pb;
-use quorate_runtime::{Node, Owner, V3Header, WatchChannel};
+use quorate_runtime::internal::{Owner, WatchChannel};
+use quorate_runtime::{Node, V3Header};
 use tonic::{Result, Status};
 
 use super::api::Api;

@@ -8,7 +8,8 @@ use futures_util::future::{BoxFuture, Either};
 use quorate_core::session::{Completion, Demand, Need, Permit, Quotas, WriteWeight};
 use quorate_core::store::Value;
 use quorate_core::store::v3::{Delete, Op, Range, Request};
-use quorate_runtime::{Owner, V3Error, V3Response};
+use quorate_runtime::internal::Owner;
+use quorate_runtime::{V3Error, V3Response};
 use tonic::Result;
 
 use super::call::{Ack, Call};

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use quorate_runtime::LogThrottle;
+use quorate_util::LogThrottle;
 use tokio::time::sleep;
 use tracing::warn;
 

@@ -11,7 +11,7 @@ use quorate_core::wal::{Recovered, Tail};
 use quorate_core::{BootstrapState, LogId};
 use quorate_storage::disk::FileSystem as _;
 use quorate_storage::layout::{Layout, WAL};
-use quorate_storage::load::load_with;
+use quorate_storage::load::load_lossy;
 use quorate_storage::os::Os;
 use quorate_storage::tables::Tables;
 use quorate_storage::values::{self, Values};
@@ -48,7 +48,6 @@ pub fn read_stopped(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn E
 ///
 /// # Errors
 /// As for [`read_stopped`], or the member has changed the files during every attempt.
-#[doc(hidden)]
 pub fn read_maybe_running(path: &Path, scratch: &Path) -> Result<LocalState, Box<dyn Error>> {
     check_formatted(path)?;
     if let Some(lock) = lock_shared(path)? {
@@ -183,7 +182,7 @@ fn load_copy(tables: &Path, copy: &Path, transfer: Transfer) -> Result<Store, St
     let values = Values::open_read_only(&disk, tables).map_err(|error| error.to_string())?;
     let opened = Tables::open_paused(&disk, copy).map_err(|error| error.what);
     opened
-        .and_then(|tables| load_with(&tables, &values))
+        .and_then(|tables| load_lossy(&tables, &values))
         .map_err(|description| format!("{original}: {description}"))
 }
 

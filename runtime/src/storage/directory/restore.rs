@@ -159,7 +159,7 @@ impl DataDir {
         let mut store = load(&tables).map_err(|what| Damage::new(&path, None, what))?;
         store.advance_restored(index);
         tables
-            .ingest(store.take_changes().encode())
+            .ingest(None, store.take_changes().encode())
             .map_err(|error| failed(error.what))?;
         self.store(VERSION, &directory_format(store.cluster_format()))?;
         info!(backup = checksum, index, "starting from a restored backup");
@@ -191,14 +191,14 @@ impl DataDir {
         let put = |(key, row)| (key, Some(row));
         let failed = |what| format!("cannot write {}: {what}", self.tables(1).display());
         tables
-            .ingest(rows.flatten().map(put))
+            .ingest(None, rows.flatten().map(put))
             .map_err(|error| failed(error.what))?;
         outcome?;
         // Add the rows that are known only after all records.
         let rows = builder.finish();
         let head = rows[0].clone();
         tables
-            .ingest(rows.into_iter().map(put))
+            .ingest(None, rows.into_iter().map(put))
             .map_err(|error| failed(error.what))?;
         // Loading the store verifies it.
         load(&tables).map_err(failed)?;

@@ -13,11 +13,10 @@ use crate::error::StartError;
 /// Use this rather than [`is_formatted`] and its siblings to decide whether data may be ignored or
 /// deleted, because they treat an unreadable directory as a new one.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct DirectoryState {
     /// See [`is_formatted`].
     pub is_formatted: bool,
-    /// See [`is_restored`](crate::is_restored).
+    /// See [`is_restored`](crate::internal::is_restored).
     pub is_restored: bool,
     /// See [`is_initialized`].
     pub is_initialized: bool,

@@ -56,7 +56,6 @@ const MISSING: &str = "Nothing was changed. Check that the log's disk is mounted
 
 /// Says that the log is not where `--wal-dir` says.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct MisplacedLog {
     /// Where the log is, and why.
     pub problem: String,
@@ -346,7 +345,6 @@ pub(super) fn find_log(
 }
 
 /// The data directories that have last used the logs in `wal_dir`.
-#[doc(hidden)]
 #[must_use]
 pub fn log_owners(wal_dir: &Path) -> Vec<PathBuf> {
     let logs = fs::read_dir(wal_dir).into_iter().flatten().flatten();

@@ -68,7 +68,6 @@ pub(crate) struct Stretch {
 
 /// The result of looking up a time. `S` identifies a state, such as its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Located<S> {
     /// The time resolves to this state, which follows the entries that are stamped up to this
     /// cluster time.

@@ -12,7 +12,7 @@ use super::*;
 use crate::disk::{Disk, Limits};
 use crate::files::Directory;
 use crate::history::{self, index};
-use crate::load::{load, load_with};
+use crate::load::{load, load_lossy};
 use crate::os::Os;
 use crate::rows::Compaction;
 use crate::snapshot::{FrameReader, SnapshotSource, Summary};
@@ -102,7 +102,7 @@ impl Member {
                 writer.add_value_of(&event.node);
             }
         }
-        (self.tables.ingest_with(writer, &mut changes.encode())).expect("ingested");
+        (self.tables.ingest(writer, changes.encode())).expect("ingested");
         history::remove_others(&mut self.history(), &changes.slices);
         self.store.checkpointed(changes.applied, 0);
     }
@@ -135,7 +135,7 @@ impl Member {
         if needs_memory {
             let mut rows = self.store.encode().map(|(key, row)| (key, Some(row)));
             let writer = Some(Writer::new(self.tables.values()));
-            self.tables.ingest_with(writer, &mut rows).expect("written");
+            self.tables.ingest(writer, &mut rows).expect("written");
             assert!(!collect().expect("collected").is_unrepaired);
         }
         needs_memory
@@ -204,7 +204,7 @@ fn the_index_grows_with_the_files_and_a_start_reads_only_their_newest_lists() {
     }
     assert_eq!(member.tables.values().index_len(), 20);
     let values = Values::open_read_only(&Os::disk(), &member.path("tables")).expect("opens");
-    load_with(&member.tables, &values).expect("loads");
+    load_lossy(&member.tables, &values).expect("loads");
     assert!(values.index_len() <= 2);
     assert_eq!(member.check(), Ok(()));
 }
@@ -440,7 +440,7 @@ fn an_overwritten_value_in_the_open_slice_is_repaired_from_memory_or_given_up_at
     member.put(0, 1);
     member.checkpoint();
     corrupt_value(&member, 0);
-    let store = load_with(&member.tables, member.tables.values()).expect("no key needs it");
+    let store = load_lossy(&member.tables, member.tables.values()).expect("no key needs it");
     assert_eq!(store.hash(), member.store.hash());
     assert_eq!(store.oldest_available(), store.revision().next());
     assert!(member.repair());
@@ -532,10 +532,13 @@ fn a_search_reads_a_few_pages_of_each_index_and_watches_only_their_values() {
     );
 
     let mut watched = Vec::from_iter((1000..1050).map(|it| key(it * 2 + 1)));
-    assert_eq!(history::read_for(&files, ids[1], &watched), Ok([].into()));
+    assert_eq!(
+        history::read_for(&files, ids[1], &watched, &watched),
+        Ok([].into())
+    );
     assert_eq!(member.take_reads()[..2], [0, 0]);
     watched.push(key(2500));
-    let events = history::read_for(&files, ids[1], &watched).expect("readable");
+    let events = history::read_for(&files, ids[1], &watched, &watched).expect("readable");
     let changed = events.iter().filter(|it| watched[50].contains(&it.path));
     let sizes = Vec::from_iter(changed.map(|it| it.payload_bytes() as u64));
     assert_eq!(sizes, [5 + 2 * VALUE_BYTES]);

@@ -43,20 +43,14 @@ pub fn read(files: &SliceFiles, id: SliceId) -> Result<SliceEvents, String> {
 pub fn serve(files: &SliceFiles, request: HistoryRequest) -> HistoryResponse {
     let id = request.slice();
     request.serve(
-        |keys, previous| read_with(files, id, keys, previous).map_err(|what| files.lost(id, &what)),
+        |keys, previous| read_for(files, id, keys, previous).map_err(|what| files.lost(id, &what)),
         &mut |slice, visitor| files.visit_keys(slice, visitor),
     )
 }
 
-/// Reads a slice for the watches of [`keys`](quorate_core::store::Watches::watched_keys): see
-/// [`Input::HistoryReadFor`](quorate_core::replica::Input::HistoryReadFor).
-pub fn read_for(files: &SliceFiles, id: SliceId, keys: &[KeyRange]) -> Result<SliceEvents, String> {
-    read_with(files, id, keys, keys)
-}
-
 /// Reads a slice with the values of `keys`, and the previous values of `previous`: see
 /// [`HistoryRequest::serve`].
-fn read_with(
+pub fn read_for(
     files: &SliceFiles,
     id: SliceId,
     keys: &[KeyRange],

@@ -135,7 +135,7 @@ impl<'a> Builder<'a> {
             .layout
             .allows_value_files()
             .then(|| Writer::new(tables.values()));
-        tables.ingest_with(writer, &mut rows)?;
+        tables.ingest(writer, &mut rows)?;
         if rows.is_complete {
             Ok(tables)
         } else {

@@ -5,7 +5,8 @@
 //! back and the time occurred in two different states, the restore is refused as ambiguous.
 
 use quorate_core::ClusterTime;
-use quorate_runtime::{Located, LogBatch, LogPosition, TimeMap};
+use quorate_runtime::internal::{Located, TimeMap};
+use quorate_storage::log_batch::{LogBatch, LogPosition};
 
 use super::object::affects_only_one_object;
 use super::{Archive, Catalog, Error, Gap, Object, time_text};

@@ -12,7 +12,7 @@ use bytes::{Buf as _, Bytes};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 use quorate_core::store::Store;
-use quorate_runtime::LogBatch;
+use quorate_storage::log_batch::LogBatch;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::upload::{PART_BYTES, Upload};

@@ -4,7 +4,7 @@ use std::io::Read;
 
 use bytes::Bytes;
 use http::HeaderMap;
-use quorate_runtime::LogPosition;
+use quorate_storage::log_batch::LogPosition;
 
 pub use crate::feed::{
     APPLIED, CLUSTER_ID, CURRENT_AT, DATED_AT, MARK, RESTORABLE_AGE, parse_position, position_text,

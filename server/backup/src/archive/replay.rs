@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::{Snapshot, Store};
-use quorate_runtime::{LogBatch, LogPosition};
+use quorate_storage::log_batch::{LogBatch, LogPosition};
 
 use super::object::{affects_only_one_object, damaged};
 use super::{Archive, Catalog, Error, Gap, Mark, Neighbor, Object, Point};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_core::store::Store;
-use quorate_runtime::LogPosition;
+use quorate_storage::log_batch::LogPosition;
 use quorate_util::dates::rfc3339;
 
 use super::{numbers, position_text};

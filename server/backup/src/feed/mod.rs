@@ -7,7 +7,7 @@ mod mark;
 
 use std::time::UNIX_EPOCH;
 
-use quorate_runtime::LogPosition;
+use quorate_storage::log_batch::LogPosition;
 
 pub use mark::{Mark, time_text};
 

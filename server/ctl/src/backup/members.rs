@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::{Method, StatusCode};
 use quorate_backup::archive::protocol::{self, Image, LogResponse, Probe, RESTORABLE_AGE};
 use quorate_backup::archive::{self, writer};
-use quorate_runtime::LogPosition;
+use quorate_storage::log_batch::LogPosition;
 use serde_json::Value;
 use tracing::debug;
 

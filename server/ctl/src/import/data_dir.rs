@@ -91,7 +91,7 @@ fn check_not_swapped(data_dir: &Path) -> Result<()> {
         true => data_dir.join(".."),
         false => data_dir.to_owned(),
     };
-    let state = quorate_runtime::DirectoryState::read(&top.join(etcd::CONVERTED));
+    let state = quorate_runtime::internal::DirectoryState::read(&top.join(etcd::CONVERTED));
     // Files that are too damaged to tell may hold writes too.
     if top.join(etcd::RECEIPT).exists() || state.map_or(true, |it| it.is_initialized) {
         return Err(in_file(data_dir)(

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use quorate_core::start::Permit;
-use quorate_runtime::tls::PemFile;
+use quorate_tls::PemFile;
 use quorate_util::text::counted;
 
 use super::authority::{self, Certificate, SERVER};

@@ -18,7 +18,7 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
-use quorate_runtime::tls::PemFile;
+use quorate_tls::PemFile;
 use quorate_util::files;
 
 use super::authority::{self, CLIENT_CA, Certificate, PEER_CA};

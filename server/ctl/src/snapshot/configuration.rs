@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use quorate_config::{self as config, Invocation};
-use quorate_runtime::is_formatted;
+use quorate_runtime::internal::is_formatted;
 
 use crate::atomic_file::in_file;
 use crate::error::{Error, Result};

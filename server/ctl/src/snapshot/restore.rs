@@ -16,7 +16,7 @@ use quorate_backup::etcd::{MoveStart, SnapshotFile};
 use quorate_backup::format::Contents;
 use quorate_config::{self as config, Invocation};
 use quorate_core::store::backup::{Record, safe_index};
-use quorate_runtime::RestoreOptions;
+use quorate_runtime::internal::RestoreOptions;
 use quorate_util::text::counted;
 use serde_json::json;
 
@@ -164,7 +164,7 @@ impl Restore {
         });
         let owner =
             Owner::before_restore(&data_dir, configuration.as_ref().and_then(|it| it.user))?;
-        quorate_runtime::restore(&data_dir, restore, records, || checksum)
+        quorate_runtime::internal::restore(&data_dir, restore, records, || checksum)
             .map_err(|error| Error::new(format!("cannot restore {}: {error}", source.display())))?;
         if program_name() != "quoratectl" {
             lock_out_etcd(&data_dir)?;
@@ -203,7 +203,7 @@ impl Restore {
         if program_name() != "etcdutl" {
             return Ok(own.into());
         }
-        if quorate_runtime::is_formatted(Path::new(&own)) {
+        if quorate_runtime::internal::is_formatted(Path::new(&own)) {
             return Err(Error::new(format!(
                 "{own} holds data, which a server without --data-dir would use instead of a \
                  restore in {etcd}; move it away, or pass --data-dir"
@@ -300,7 +300,7 @@ fn etcd_state(snapshot: SnapshotFile) -> (Contents, String) {
 
 /// Fails before the backup is read. The restore checks again, while it holds the directory's lock.
 fn check_unused(data_dir: &Path) -> Result<()> {
-    if quorate_runtime::is_formatted(data_dir) {
+    if quorate_runtime::internal::is_formatted(data_dir) {
         return Err(in_file(data_dir)(
             "it holds a member's data or identity, which a restore never overwrites; stop the \
              member and its service, and move the files in this directory away",

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_backup::etcd::{CONVERTED, DIRECTORY_BACKUP};
 use quorate_backup::format::{self, Reader};
-use quorate_runtime::{is_formatted, read_maybe_running, read_stopped};
+use quorate_runtime::internal::{is_formatted, read_maybe_running, read_stopped};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 

@@ -9,7 +9,7 @@ use quorate_backup::etcd::CONVERTED;
 use quorate_client::v3::{Client, ErrorKind, KeyRange, Rpc};
 use quorate_proto as pb;
 use quorate_proto::alarm_request::AlarmAction;
-use quorate_runtime::is_formatted;
+use quorate_runtime::internal::is_formatted;
 use serde::Serialize;
 use serde_json::json;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_runtime::PeerErrorKind;
+use quorate_runtime::internal::PeerErrorKind;
 
 use super::finding::{Advice, Finding, Fix, Note};
 use super::series::samples;

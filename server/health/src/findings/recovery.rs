@@ -8,7 +8,7 @@
 
 use std::cmp::Reverse;
 
-use quorate_runtime::PeerErrorKind;
+use quorate_runtime::internal::PeerErrorKind;
 
 use super::backup::{REPAIR, age};
 use super::finding::{Advice, Finding, Fix};

@@ -1,6 +1,6 @@
 //! Reports what works now, but would fail at the next restart or for the next connection.
 
-use quorate_runtime::PeerErrorKind;
+use quorate_runtime::internal::PeerErrorKind;
 
 use super::finding::{Finding, Remedy, Severity};
 use super::survey::{Member, Survey};

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use quorate_runtime::tls::PemFile;
+use quorate_tls::PemFile;
 use quorate_util::text::counted;
 
 use super::finding::{Finding, Note, Remedy};

@@ -1,7 +1,7 @@
 //! A member's progress with a purge.
 
 use quorate_core::replica::PurgeStage;
-use quorate_runtime::PurgeStatus;
+use quorate_runtime::internal::PurgeStatus;
 use serde::{Deserialize, Serialize};
 
 /// A purge, and one member's progress with it.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_runtime::tls::PemFile;
+use quorate_tls::PemFile;
 use ring::digest::{Context, SHA256};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};

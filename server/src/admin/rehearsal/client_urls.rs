@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Trust, dial, unverified_tls_config};
 use quorate_health::status::{Obstacle, ObstacleKind};
-use quorate_runtime::tls::{PemFile, Verifier, explain, verify_host};
+use quorate_tls::{PemFile, Verifier, explain, verify_host};
 use rustls::ClientConnection;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

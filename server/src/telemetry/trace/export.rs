@@ -12,7 +12,7 @@ use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans};
 use prometheus_client::metrics::counter::Counter;
 use prost::Message;
 use quorate_client::{GrpcClient, Trust};
-use quorate_runtime::LogThrottle;
+use quorate_util::LogThrottle;
 use quorate_util::task::spawn;
 use tokio::sync::{SetOnce, mpsc};
 use tokio::time::{Instant, sleep, timeout};

@@ -8,7 +8,7 @@ use quorate_core::session::{Observer, ObserverStep, Queue, QueueReply, StreamLim
 use quorate_core::store::Value;
 use quorate_core::store::v3::{KeyValue, Request};
 use quorate_proto as pb;
-use quorate_runtime::WatchChannel;
+use quorate_runtime::internal::WatchChannel;
 use tonic::{Result, Status};
 
 use super::waiters;

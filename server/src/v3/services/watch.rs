@@ -16,7 +16,7 @@ use quorate_core::session::{
 use quorate_core::store::v3::{Batch, Notification, WatchUpdate};
 use quorate_proto::watch_request::RequestUnion;
 use quorate_proto::{self as pb, WatchResponse};
-use quorate_runtime::WatchChannel;
+use quorate_runtime::internal::WatchChannel;
 use tonic::{Result, Status};
 
 use super::watch_events::{self, Events, Next};

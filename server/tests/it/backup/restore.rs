@@ -317,7 +317,10 @@ async fn only_members_restored_from_one_file_form_a_cluster() {
             .run_until_logged(1, "from the same backup file")
             .await;
         cluster.kill(1);
-        assert!((0..2).all(|member| !quorate_runtime::is_initialized(cluster.data_dir(member))));
+        assert!(
+            (0..2)
+                .all(|member| !quorate_runtime::internal::is_initialized(cluster.data_dir(member)))
+        );
         fs::remove_dir_all(cluster.data_dir(1)).expect("removed");
     }
     restore_member(&ctl, &cluster, 1, &flags("one", 1));

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use quorate_runtime::tls::{PemFile, Verifier, verify_host};
+use quorate_tls::{PemFile, Verifier, verify_host};
 use rustls::pki_types::CertificateDer;
 
 use crate::support::files::files;

@@ -9,7 +9,7 @@ use std::process::Command;
 use quorate_core::store;
 use quorate_core::store::backup::{Node, Record};
 use quorate_harness::{Member, Process, Signal, TimedOut, Wait};
-use quorate_runtime::{RestoreOptions, restore};
+use quorate_runtime::internal::{RestoreOptions, restore};
 
 use crate::support::authority::Authority;
 use crate::support::client::{Client, Response};

@@ -85,7 +85,7 @@ impl Storages {
         };
         let (layout, cluster) = (storage.layout_of(&volume), self.bootstrap.cluster_id());
         Ok(Recovered {
-            shared: Shared::new(layout, &files.tables, cluster, None, links),
+            shared: Shared::new(layout, &files.tables, cluster, 1 << 30, links),
             volume,
             state,
             files,

@@ -337,7 +337,7 @@ impl Storages {
             send: Box::new(move |it| sent.lock().unwrap_or_else(PoisonError::into_inner).push(it)),
             metrics: Arc::clone(&metrics),
         };
-        let (cluster, retained) = (ctx.bootstrap.cluster_id(), *draw.pick(&[Some(8_000), None]));
+        let (cluster, retained) = (ctx.bootstrap.cluster_id(), *draw.pick(&[8_000, 1 << 30]));
         let shared = Arc::new(Shared::new(
             storage.layout(),
             &files.tables,

@@ -36,7 +36,7 @@ fn fill(directory: &Path) -> Rows {
 
 /// Ingests `changes`, and applies them to the model `rows`.
 fn ingest(tables: &Tables, changes: Vec<Change>, rows: &mut Rows) {
-    tables.ingest(changes.clone()).expect("ingested");
+    tables.ingest(None, changes.clone()).expect("ingested");
     for (key, value) in changes {
         match value {
             Some(value) => drop(rows.insert(key, value)),
@@ -71,7 +71,7 @@ fn reopened_tables_accept_writes() {
         .expect("opens")
         .reopen(Compaction::Background)
         .expect("again");
-    tables.ingest([row(1, 9)]).expect("ingested");
+    tables.ingest(None, [row(1, 9)]).expect("ingested");
     let found = tables.rows().next().expect("a row").expect("readable");
     assert_eq!(&*found.1, b"value 1 of round 9");
 }
@@ -111,7 +111,7 @@ fn a_catch_up_empties_level_0_without_reopening() {
     while !tables.is_compaction_behind() {
         round += 1;
         let changes = [0, round].map(|key| (vec![key], Some(vec![round])));
-        tables.ingest(changes).expect("ingested");
+        tables.ingest(None, changes).expect("ingested");
     }
     tables.start_merge(MergeKind::CatchUp).expect("started");
     let merged = std::iter::repeat_with(|| tables.take_merged())
@@ -139,8 +139,12 @@ fn a_key_that_would_be_truncated_is_refused() {
     let scratch = Scratch::new();
     let tables = open(scratch.path()).expect("a new store");
     let longest = (vec![7; KEY_BYTES_MAX], Some(vec![1]));
-    tables.ingest([longest.clone()]).expect("it fits");
-    assert!(tables.ingest([(vec![8; KEY_BYTES_MAX + 1], None)]).is_err());
+    tables.ingest(None, [longest.clone()]).expect("it fits");
+    assert!(
+        tables
+            .ingest(None, [(vec![8; KEY_BYTES_MAX + 1], None)])
+            .is_err()
+    );
     let tables = tables.reopen(Compaction::Background).expect("opens");
     let found: Vec<_> = tables
         .rows()
@@ -188,7 +192,7 @@ fn each_of_many_tables_is_verified() {
     let tables = open_paused(scratch.path()).expect("a new store");
     for key in 0..30 {
         let change = (vec![key], Some(vec![key]));
-        tables.ingest([change]).expect("ingested");
+        tables.ingest(None, [change]).expect("ingested");
     }
     let directory = scratch.path().join("keyspaces/1/tables");
     drop(tables);

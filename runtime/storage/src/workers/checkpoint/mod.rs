@@ -446,7 +446,7 @@ impl Checkpointer {
             // before reopening.
             None => {
                 let mut rows = changes.encode().inspect(|_| progress.on_step());
-                self.tables()?.ingest_with(writer, &mut rows)?
+                self.tables()?.ingest(writer, &mut rows)?
             }
         };
         let is_behind = self.tables()?.is_compaction_behind();

@@ -103,7 +103,7 @@ fn new_worker(layout: Layout, links: Links) -> Checkpointer {
     let tables = layout.create_tables(GENERATION).expect("made");
     layout.set_generation(GENERATION).expect("stored");
     layout.finish_formatting().expect("stored");
-    let shared = Arc::new(Shared::new(layout.clone(), &tables, 1, None, links));
+    let shared = Arc::new(Shared::new(layout.clone(), &tables, 1, 1 << 30, links));
     shared.format_gate.require(ClusterFormat::V5);
     let config = Config::default();
     let policies = Policies {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_runtime::LogPosition;
+use quorate_storage::log_batch::LogPosition;
 
 use crate::archive::ages::Observation;
 use crate::archive::catalog::{Pruned, Retention};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use quorate_runtime::LogPosition;
+use quorate_storage::log_batch::LogPosition;
 use tokio::time::sleep;
 
 use super::action::{Action, Outcome, SessionOutcome};

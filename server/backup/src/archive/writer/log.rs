@@ -10,7 +10,7 @@ use quorate_core::NodeId;
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::Operation;
 use quorate_core::store::backup::safe_index;
-use quorate_runtime::{LogBatch, LogPosition};
+use quorate_storage::log_batch::{LogBatch, LogPosition};
 
 use crate::archive::protocol::LogResponse;
 use crate::archive::{Error, Mark, other};

@@ -9,7 +9,7 @@ use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_client::v3;
 use quorate_proto as pb;
-use quorate_runtime::tls::{PemFile, common_name};
+use quorate_tls::{PemFile, common_name};
 use serde_json::json;
 use url::{Host, Url};
 

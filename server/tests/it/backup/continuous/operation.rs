@@ -175,7 +175,8 @@ async fn a_backup_needs_root_and_holds_no_secret_of_the_cluster() {
     succeeds(&cluster, "backup verify --from archive");
     cluster.kill(0);
     fs::create_dir(cluster.path("tables")).unwrap();
-    let state = quorate_runtime::read_stopped(cluster.data_dir(0), &cluster.path("tables"));
+    let state =
+        quorate_runtime::internal::read_stopped(cluster.data_dir(0), &cluster.path("tables"));
     let state = state.unwrap().snapshot;
     let mut contents = Vec::new();
     for object in [objects(&cluster, "full"), objects(&cluster, "log")].concat() {

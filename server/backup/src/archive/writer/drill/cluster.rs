@@ -13,7 +13,8 @@ use quorate_core::store::v3::{Delete, KeyRange, Op, Put, Request};
 use quorate_core::store::{Command, Operation, Store};
 use quorate_core::time::certain;
 use quorate_core::{ClusterTime, LogId, Term};
-use quorate_runtime::{LogBatch, LogPosition, skip_log_entries};
+use quorate_runtime::internal::skip_log_entries;
+use quorate_storage::log_batch::{LogBatch, LogPosition};
 
 use crate::archive::protocol::{Image, LogResponse};
 use crate::archive::{Mark, image};
@@ -177,7 +178,7 @@ impl Cluster {
         keys: BTreeMap<String, String>,
     ) {
         let store = &mut self.disks.store;
-        let (last, mut batch) = (store.applied(), LogBatch::default());
+        let last = store.applied();
         let entry = Entry {
             id: LogId {
                 term: Term(last.term.0 + term_increase),
@@ -186,12 +187,16 @@ impl Cluster {
             stamp: ClusterTime::ZERO + certain(now),
             payload,
         };
-        batch.after = LogPosition::applied(store);
+        let after = LogPosition::applied(store);
         store.replay(&entry);
         let mark = Mark::of(store, unix_ms(now, self.offset_ms));
-        batch.entries.push((mark.time_ms, entry));
-        (batch.v2_index, batch.revision) = (mark.v2_index, mark.revision);
-        batch.hash = Some(store.redacted_hash());
+        let batch = LogBatch {
+            after,
+            entries: vec![(mark.time_ms, entry)],
+            v2_index: mark.v2_index,
+            revision: mark.revision,
+            hash: Some(store.redacted_hash()),
+        };
         let mut frame = Vec::new();
         batch.encode(&mut frame);
         self.disks.state = Rc::new(State {

@@ -1,16 +1,17 @@
-//! Drives core's rates and quotas: adds the locks, the clock and the waiting. Only the server
-//! calls this, once it has authorized a request.
+//! What the server needs to admit a request: the users and roles, and core's rates and quotas, to
+//! which this adds the locks, the clock and the waiting.
 
+use std::pin::pin;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use quorate_core::RequestError;
 use quorate_core::session::{Demand, Quotas, Reservation, RuleCounts, WaitId};
-use quorate_core::store::{Rule, Store};
+use quorate_core::store::{Auth, Rule, Store};
+use quorate_core::{Index, RequestError};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::Node;
+use super::{Node, unapplied};
 use crate::mailbox::rules::{Pacing, Rules, Verdict};
 use crate::util::lock;
 
@@ -20,6 +21,12 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// How long a write that exceeds its quota waits for this member to catch up. After that, the
 /// member's own, possibly stale state decides.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause after a turn to change users or roles, as a multiple of its duration. A change
+/// invalidates the authorization of every write in flight at any member. The pause must be long
+/// enough for those writes to be refused, resubmitted and committed.
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The part of a quota that is set aside for a write until it is applied, so that concurrent writes
 /// cannot together exceed the quota. Dropping this releases it.
@@ -37,8 +44,75 @@ pub struct RateWait {
     verdict: oneshot::Receiver<Verdict>,
 }
 
+/// The right to change users or roles: see [`Node::auth_turn`].
+struct Turn<'a> {
+    next: tokio::sync::MutexGuard<'a, Instant>,
+    began: Instant,
+}
+
 #[doc(hidden)]
 impl Node {
+    /// The users and roles that this member has applied. A change made through this member is
+    /// visible here before its response is sent.
+    #[must_use]
+    pub fn auth(&self) -> Arc<Auth> {
+        self.shared.auth.load_full()
+    }
+
+    /// After a restart, the users and roles at the end of this member's log, until it has applied
+    /// them again. A request must satisfy these too. Read them before [`Node::auth`].
+    #[must_use]
+    pub fn recovered_auth(&self) -> Option<Arc<Auth>> {
+        let recovered = self.shared.recovered_auth.load();
+        recovered.as_ref().map(|it| Arc::clone(&it.auth))
+    }
+
+    /// The version of [`Node::auth`], which is cheaper to read.
+    #[must_use]
+    pub fn auth_version(&self) -> Index {
+        self.shared.auth.load().changed()
+    }
+
+    /// Signals each later change of [`Node::auth`], before any watch receives an event that follows
+    /// the change in the log.
+    #[must_use]
+    pub fn auth_changes(&self) -> tokio::sync::watch::Receiver<()> {
+        self.shared.auth_changes.subscribe()
+    }
+
+    /// The users and roles of [`Node::local_state`], at a small part of its cost.
+    ///
+    /// # Errors
+    /// The member is overloaded or stopping.
+    pub async fn local_auth(&self) -> Result<Arc<Auth>, RequestError> {
+        self.inspect(|replica, _| replica.store().auth().after_log(unapplied(replica)))
+            .await
+    }
+
+    /// Waits for the turn to change users or roles, which lasts until the result is dropped.
+    ///
+    /// Of the changes that are computed from one version, the store accepts only the first. Without
+    /// turns, N concurrent changes would therefore write N²/2 log entries.
+    ///
+    /// # Errors
+    ///
+    /// [`RequestError::Busy`] if no change has succeeded for a whole request timeout.
+    pub async fn auth_turn(&self) -> Result<impl Send + '_, RequestError> {
+        let mut turn = pin!(self.shared.auth_edits.lock());
+        let next = loop {
+            let version = self.auth_version();
+            match timeout(self.shared.request_timeout, &mut turn).await {
+                Ok(guard) => break guard,
+                Err(_) if version == self.auth_version() => return Err(RequestError::Busy),
+                // Other changes are succeeding, so keep this place in the queue.
+                Err(_) => {}
+            }
+        };
+        sleep_until(*next).await;
+        let began = Instant::now();
+        Ok(Turn { next, began })
+    }
+
     /// Queues a request for its rates. Returns `None` if it may start at once. `memory_and_max` is
     /// the memory that it holds, and the most that all waiting requests may hold.
     ///
@@ -162,5 +236,11 @@ impl ReservedQuota {
 impl Drop for ReservedQuota {
     fn drop(&mut self) {
         lock(&self.rules.quotas).release(std::mem::take(&mut self.reservation));
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        *self.next = Instant::now() + (self.began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
     }
 }

@@ -1,4 +1,4 @@
-//! Cluster administration through a [`Node`]: membership, leadership and diagnostics.
+//! Administration through a [`Node`]: membership, leadership, disk space, alarms and diagnostics.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -7,18 +7,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_core::membership::{Membership, MembershipChange};
+use quorate_core::hash_check::Alarm;
+use quorate_core::membership::MembershipChange;
 use quorate_core::replica::{Impairment, Input};
-use quorate_core::{NodeId, RequestError};
+use quorate_core::{BootstrapRecord, NodeId, RequestError};
 use quorate_storage::layout::WAL;
 use quorate_storage::os::timed;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Node;
 use crate::identity::seed;
-use crate::mailbox::{Mail, Reply};
+use crate::mailbox::{HashCheckMail, Mail, Reply};
 use crate::status::diagnostics::Diagnostics;
 use crate::storage::directory::wal_dir::MisplacedLog;
 use crate::transport::{MemberQuery, MemberQueryError, QUERY_TIMEOUT};
@@ -31,21 +32,37 @@ static STATVFS_TURN: Mutex<()> = Mutex::const_new(());
 
 const QUEUED_QUERIES_MAX: usize = 64;
 
+const DEFRAGMENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Why a defragmentation has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DefragmentError {
+    /// The member is overloaded or stopping.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// The files cannot be rewritten.
+    #[error("cannot defragment: {0}")]
+    Disk(String),
+}
+
+#[doc(hidden)]
 impl Node {
-    /// The membership that this member has applied. It includes every change that has returned
-    /// from this member.
+    /// This member's ID.
     #[must_use]
-    pub fn membership(&self) -> Arc<Membership> {
-        self.shared.membership.load_full()
+    pub fn id(&self) -> NodeId {
+        self.shared.id
     }
 
-    /// The ID of the started member called `name`.
+    /// The cluster ID.
     #[must_use]
-    pub fn member_named(&self, name: &str) -> Option<NodeId> {
-        self.membership()
-            .members()
-            .iter()
-            .find_map(|(&id, member)| (member.identity.as_ref()?.name == name).then_some(id))
+    pub fn cluster_id(&self) -> u64 {
+        self.shared.bootstrap.cluster_id()
+    }
+
+    /// The initial members. See [`Node::membership`] for the current ones.
+    #[must_use]
+    pub fn birth(&self) -> &BootstrapRecord {
+        &self.shared.bootstrap
     }
 
     /// Signals each later change of the membership, or of a member's published name and client
@@ -73,12 +90,6 @@ impl Node {
     #[must_use]
     pub fn file_corruption(&self) -> Option<String> {
         self.shared.storage.corruption()
-    }
-
-    /// The current [`Node::impairment`], and each later change of it.
-    #[must_use]
-    pub fn impairment_changes(&self) -> watch::Receiver<Option<Impairment>> {
-        self.shared.impairment.subscribe()
     }
 
     /// Reports which peers are known not to be running: see [`Input::PeersDown`].
@@ -141,6 +152,25 @@ impl Node {
         }
     }
 
+    /// The size of the live data, as the quota counts it.
+    #[must_use]
+    pub fn live_bytes(&self) -> u64 {
+        self.shared.space.live_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The quota for live data, if there is one.
+    #[must_use]
+    pub fn quota_bytes(&self) -> Option<u64> {
+        self.shared.space.quota_bytes
+    }
+
+    /// The total bytes that writes have overwritten, removed or copied in memory. Its growth since
+    /// a snapshot was taken bounds the memory that only that snapshot keeps alive.
+    #[must_use]
+    pub fn displaced_bytes(&self) -> u64 {
+        self.shared.space.displaced_bytes.load(Ordering::Relaxed)
+    }
+
     /// Whether the live data is above the quota, or has not shrunk since the quota refused a write.
     #[must_use]
     pub fn is_quota_exceeded(&self) -> bool {
@@ -163,7 +193,6 @@ impl Node {
     ///
     /// # Errors
     /// See [`MemberQueryError`].
-    #[doc(hidden)]
     pub async fn query_member(
         &self,
         to: NodeId,
@@ -178,7 +207,6 @@ impl Node {
     }
 
     /// The queries that members send to this one from now on. An earlier receiver gets no more.
-    #[doc(hidden)]
     #[must_use]
     pub fn member_queries(&self) -> mpsc::Receiver<MemberQuery> {
         let (sender, receiver) = mpsc::channel(QUEUED_QUERIES_MAX);
@@ -208,6 +236,63 @@ impl Node {
             report.disk.wal_space = wal;
         }
         Ok(report)
+    }
+
+    /// Frees the disk space of data that neither the store nor its history needs. Requests continue
+    /// meanwhile. Once it has begun, it continues even if this future is dropped.
+    ///
+    /// # Errors
+    /// See [`DefragmentError`].
+    pub async fn defragment(&self) -> Result<(), DefragmentError> {
+        let storage = Arc::clone(&self.shared.storage);
+        let request = self.inspect(move |replica, _| storage.defragment(replica.store()));
+        let number = request.await?;
+        self.offer(Mail::Input(Input::CheckpointNow))?;
+        while !self.shared.inbox.is_closed() {
+            let (ended, result) = (**self.shared.storage.defragmented.load()).clone();
+            if ended >= number {
+                return result.map_err(DefragmentError::Disk);
+            }
+            sleep(DEFRAGMENT_POLL_INTERVAL).await;
+        }
+        Err(RequestError::Stopping.into())
+    }
+
+    /// The revision through which a purge of `revision` would remove history on this member now.
+    ///
+    /// # Errors
+    /// The member is overloaded or stopping.
+    pub async fn purge_extent(&self, revision: i64) -> Result<i64, RequestError> {
+        self.inspect(move |replica, _| replica.store().purge_extent(revision))
+            .await
+    }
+
+    /// Lets peers compare their state hashes with this member's, from its applied index on, and
+    /// compares it with every peer's now and periodically. Returns once the connected peers are
+    /// compared, or the member has stopped.
+    pub async fn check_hashes(&self) {
+        let (done, settled) = oneshot::channel();
+        self.send_to_hash_check(HashCheckMail::Start { done });
+        let _ = settled.await;
+    }
+
+    /// The `CORRUPT` alarm, as this member sees it.
+    #[must_use]
+    pub fn corruption(&self) -> Alarm {
+        self.shared.corruption.borrow().clone()
+    }
+
+    /// Clears the alarm for `member`, or the unattributed one, until states are found to differ
+    /// again.
+    pub async fn disarm_corruption(&self, member: Option<NodeId>) {
+        let (done, disarmed) = oneshot::channel();
+        self.send_to_hash_check(HashCheckMail::Disarm { member, done });
+        let _ = disarmed.await;
+    }
+
+    fn send_to_hash_check(&self, mail: HashCheckMail) {
+        // A member that has stopped has nothing to compare.
+        let _ = self.shared.inbox.send(Mail::HashCheck(mail));
     }
 }
 

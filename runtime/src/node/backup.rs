@@ -1,4 +1,4 @@
-//! The store copy and the log entries that a continuous backup reads from a member.
+//! The copies of the store and the log entries that backups read from a member.
 
 use std::io;
 use std::sync::Arc;
@@ -12,9 +12,10 @@ use quorate_storage::log_batch::{LogBatch, LogPosition};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
-use super::Node;
 use super::v3::run_in_turn;
+use super::{Node, unapplied};
 use crate::storage::backup_ages::BackupKind;
+use crate::storage::local_state::LocalState;
 use crate::times::timeline::Timeline;
 use crate::util::fair_semaphore::Owner;
 
@@ -23,7 +24,6 @@ const RECENT_BYTES_MAX: usize = 32 << 20;
 
 /// The result of [`Node::backup_log`].
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct LogPage {
     /// Encoded [`LogBatch`]es, of which the first may begin with earlier entries. `None` if this
     /// member no longer has the next entry.
@@ -32,6 +32,7 @@ pub struct LogPage {
     pub applied: LogPosition,
 }
 
+#[doc(hidden)]
 impl Node {
     /// Makes this member retain the entries that it applies during the next 24 hours, within
     /// [`backup_log_bytes`](crate::Options::backup_log_bytes).
@@ -134,6 +135,33 @@ impl Node {
             store
         });
         finish.await.map_err(|_| RequestError::Stopping)
+    }
+
+    /// The state after this member's whole log, or `None` if it has never received any data. It
+    /// needs no quorum.
+    ///
+    /// The applied state is not enough. After a restart it is only the last checkpoint, which may
+    /// lack acknowledged writes and even the entry that enabled authentication.
+    ///
+    /// # Errors
+    /// The member is overloaded or stopping.
+    pub async fn local_state(&self) -> Result<Option<LocalState>, RequestError> {
+        // Each call holds a copy of the store's indexes, so few may run at once.
+        let slot = Arc::clone(&self.shared.v3.backup_reads)
+            .acquire_owned()
+            .await;
+        let copy = self.inspect(|replica, now| {
+            let log: Vec<Entry> = unapplied(replica).cloned().collect();
+            (replica.store().clone(), log, replica.raft().age(now))
+        });
+        let (store, log, age) = copy.await?;
+        let age = age.or_else(|| self.shared.last_write_before_start.elapsed().ok());
+        let cluster_id = self.cluster_id();
+        let replay = spawn_blocking(move || {
+            let _slot = slot;
+            LocalState::new(store, &log, cluster_id, age.unwrap_or_default())
+        });
+        replay.await.map_err(|_| RequestError::Stopping)
     }
 }
 
