@@ -91,7 +91,7 @@ gate_rehearsal() {
     need curl curl
     need jq jq
     need_server
-    local out=$scratch/release checkout=$PWD patches crate programs
+    local out=$scratch/release checkout=$PWD patches programs
     local options=("${dev_profile[@]:?}" --config profile.dev.package.quorate-core.opt-level=0)
     python3 .ci/tests/publishing.py
     refuse_mixed_versions
@@ -110,13 +110,9 @@ gate_rehearsal() {
     for programs in from-{deb/usr,crates,git}/bin; do
         "$checkout/.ci/smoke" "$programs"
     done
-    for crate in quorate quorate-sim; do
-        list_release_profiles --manifest-path "$crate/Cargo.toml" "${patches[@]}" >packaged
-        list_release_profiles --manifest-path "$checkout/Cargo.toml" --package "$crate" |
-            diff - packaged || fail "the package of $crate has another profile than the checkout"
-    done
+    list_release_profiles --manifest-path quorate/Cargo.toml "${patches[@]}" >packaged
+    list_release_profiles --manifest-path "$checkout/Cargo.toml" --package quorate |
+        diff - packaged || fail "the package of quorate has another profile than the checkout"
     # `quorate` depends on all other crates.
-    for crate in quorate-sim quorate-testing; do
-        cargo check "${options[@]}" --manifest-path "$crate/Cargo.toml" "${patches[@]}"
-    done
+    cargo check "${options[@]}" --manifest-path quorate-testing/Cargo.toml "${patches[@]}"
 }

@@ -37,9 +37,6 @@
 //! * *True time* is the simulator's global virtual time (`now`). Members see only their own
 //!   drifting clocks (`local`). `timeout_max` is the longest election timeout.
 //! * A *step* is one event handled by the simulator, or one input handled by a state machine.
-//! * A *released* item is part of a published version's API, as is every `#[doc(hidden)]` alias.
-//!   Its name cannot change, and a released enum cannot gain variants, so later fault kinds and
-//!   marks are *added* ones, in enums of their own.
 //! * A run has a *fault phase* with random faults, and then a *heal phase* that checks for
 //!   progress: the *probe* client sends requests to the *healthy majority*, whose faults have
 //!   ended. A *scenario* or *drill* then scripts a situation, often for one member, its *victim*.
@@ -53,7 +50,7 @@
 //!
 //! Members:
 //!
-//! * A node's *index* (or `seat`) numbers its machine, and its *incarnation* its processes. A
+//! * A node's *index* numbers its machine, and its *incarnation* its processes. A
 //!   `dead` node is kept from starting. A spare machine joins by a *claim*, which binds a member ID
 //!   that the *operator* has added to its disk. The *roster* records the true membership.
 //! * A node's files are on its *volume*. A storage *worker* stands for a thread of the runtime: it
@@ -89,7 +86,6 @@
 #![forbid(unsafe_code)]
 
 pub mod check;
-mod compat;
 pub mod env;
 pub mod faults;
 mod make;
@@ -105,6 +101,3 @@ mod time;
 pub mod trace;
 pub mod workload;
 pub mod world;
-
-#[doc(hidden)]
-pub use compat::*;

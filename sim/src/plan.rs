@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::env::clock::Time;
 use crate::env::disk::SECTOR;
 use crate::faults::kind::{Fault, Intensities};
-use crate::faults::schedule::{AnyOccasion, Occasion, Place};
-use crate::marks::CoverageMark;
+use crate::faults::schedule::{Occasion, Place};
 use crate::options::{Options, Run};
 use crate::workload::client::GeneratedOperation;
 
@@ -33,18 +32,17 @@ pub struct Plan {
     /// the seed that first failed, and may pass when run in full.
     pub run: Run,
     /// The parameters of the run.
-    pub knobs: Parameters,
+    #[serde(alias = "knobs")]
+    pub parameters: Parameters,
     /// When and how the fault phase ends.
     pub end: End,
     /// The faults to inject.
     pub faults: Vec<PlannedFault>,
     /// What clients do, in order.
     pub operations: Vec<PlannedOperation>,
-    #[serde(default)]
-    pub(crate) added_faults: Vec<(Time, AnyOccasion)>,
-    /// The coverage mark that counts as a failure. See [`Plan::fail_at`].
-    #[serde(skip)]
-    pub(crate) fails_at: Option<CoverageMark>,
+    /// Further faults in the files of 0.6.0 and earlier. Parsing moves them to `faults`.
+    #[serde(default, skip_serializing)]
+    added_faults: Vec<(Time, Occasion)>,
 }
 
 /// When and how the fault phase ends.
@@ -66,28 +64,35 @@ impl End {
     }
 }
 
-/// What a plan keeps of [`Options`]. The field names are part of the plan format.
+/// What a plan keeps of [`Options`]. The field names are part of the plan format, and the aliases
+/// are those in the files of 0.6.0 and earlier.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "named as in `Options`")]
 pub struct Parameters {
     pub members: usize,
     pub clients: usize,
     /// The clients' request timeout.
-    pub patience: Duration,
+    #[serde(alias = "patience")]
+    pub client_timeout: Duration,
     /// The factor by which that timeout is longer in the fault phase.
-    pub waits: u32,
+    #[serde(alias = "waits")]
+    pub timeout_factor: u32,
     /// The time between an input to a replica and the poll for its outputs.
-    pub turn: Duration,
+    #[serde(alias = "turn")]
+    pub poll_delay: Duration,
     pub segment_bytes: u64,
     /// The mean interval between power-cut checks, in longest election timeouts.
-    pub fork_every: u64,
+    #[serde(alias = "fork_every")]
+    pub power_cut_gap: u64,
     /// Whether the bootstrap simulation runs first.
-    pub births: bool,
+    #[serde(alias = "births")]
+    pub simulates_bootstrap: bool,
     /// The percentage of corruptions that hit where a log was last overwritten.
-    #[serde(default)]
-    pub seams: u64,
+    #[serde(default, alias = "seams")]
+    pub overwrite_corruption_percent: u64,
     /// The intensity of each fault kind.
-    pub dials: Intensities,
+    #[serde(alias = "dials")]
+    pub intensities: Intensities,
     pub config: Config,
     pub settings: Settings,
 }
@@ -109,7 +114,8 @@ pub struct PlannedOperation {
     /// The client that issues it.
     pub client: usize,
     /// The operation.
-    pub wanted: GeneratedOperation,
+    #[serde(alias = "wanted")]
+    pub details: GeneratedOperation,
 }
 
 impl PlannedOperation {
@@ -117,7 +123,7 @@ impl PlannedOperation {
         Self {
             at,
             client,
-            wanted: details,
+            details,
         }
     }
 }
@@ -129,35 +135,31 @@ impl Parameters {
         Self {
             members: options.members,
             clients: options.clients,
-            patience: options.patience,
-            waits: options.waits,
-            turn: options.turn,
+            client_timeout: options.client_timeout,
+            timeout_factor: options.timeout_factor,
+            poll_delay: options.poll_delay,
             segment_bytes: options.segment_bytes,
-            fork_every: options.fork_every,
-            births: options.births,
-            seams: options.seams,
-            dials: options.dials.clone(),
+            power_cut_gap: options.power_cut_gap,
+            simulates_bootstrap: options.simulates_bootstrap,
+            overwrite_corruption_percent: options.overwrite_corruption_percent,
+            intensities: options.intensities.clone(),
             config: options.config.clone(),
             settings: options.settings.clone(),
         }
-    }
-
-    pub(crate) const fn intensities(&self) -> &Intensities {
-        &self.dials
     }
 
     fn options(&self, run: Run) -> Options {
         Options {
             members: self.members,
             clients: self.clients,
-            patience: self.patience,
-            waits: self.waits,
-            turn: self.turn,
+            client_timeout: self.client_timeout,
+            timeout_factor: self.timeout_factor,
+            poll_delay: self.poll_delay,
             segment_bytes: self.segment_bytes,
-            fork_every: self.fork_every,
-            births: self.births,
-            seams: self.seams,
-            dials: self.dials.clone(),
+            power_cut_gap: self.power_cut_gap,
+            simulates_bootstrap: self.simulates_bootstrap,
+            overwrite_corruption_percent: self.overwrite_corruption_percent,
+            intensities: self.intensities.clone(),
             config: self.config.clone(),
             settings: self.settings.clone(),
             ..Options::new(run)
@@ -177,28 +179,18 @@ impl Plan {
         Self {
             format: FORMAT,
             run: options.run,
-            knobs: Parameters::of(options),
+            parameters: Parameters::of(options),
             end,
             faults,
             operations,
             added_faults: Vec::new(),
-            fails_at: None,
         }
-    }
-
-    /// Makes its runs fail on reaching `mark`, so that shrinking finds a short run that reaches it.
-    pub const fn fail_at(&mut self, mark: CoverageMark) {
-        self.fails_at = Some(mark);
-    }
-
-    pub(crate) fn added_faults(&self) -> impl Iterator<Item = AnyOccasion> {
-        self.added_faults.iter().map(|&(_, occasion)| occasion)
     }
 
     /// The options of its run.
     #[must_use]
     pub fn options(&self) -> Options {
-        self.knobs.options(self.run)
+        self.parameters.options(self.run)
     }
 
     /// Parses and validates a plan in the format of its [`Display`](fmt::Display).
@@ -206,28 +198,27 @@ impl Plan {
     /// # Errors
     /// Fails if the plan is malformed or invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let plan: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
+        let mut plan: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         if plan.format != FORMAT {
             return Err(format!(
                 "unsupported plan format {}; expected {FORMAT}",
                 plan.format
             ));
         }
-        plan.knobs.validate()?;
+        let added = plan.added_faults.drain(..);
+        plan.faults
+            .extend(added.map(|(at, fault)| PlannedFault { at, fault }));
+        plan.parameters.validate()?;
         let members = plan.options().nodes();
         for operation in &plan.operations {
-            let (client, node_index) = (operation.client, operation.wanted.node_index());
-            if client >= plan.knobs.clients || node_index >= members {
+            let (client, node_index) = (operation.client, operation.details.node_index());
+            if client >= plan.parameters.clients || node_index >= members {
                 return Err(format!(
                     "client {client} or node n{node_index} does not exist"
                 ));
             }
         }
-        let released = plan
-            .faults
-            .iter()
-            .map(|planned| AnyOccasion::from(planned.fault));
-        for fault in released.chain(plan.added_faults()) {
+        for &PlannedFault { fault, .. } in &plan.faults {
             let exists = match fault.place {
                 Place::Node(node_index) => node_index < members,
                 Place::Link(from, to) => from < members && to < members,
@@ -264,7 +255,7 @@ impl Parameters {
                 .checkpoint_interval
                 .is_zero()
                 .then_some("checkpoint_interval"))
-            .or(self.patience.is_zero().then_some("patience"));
+            .or(self.client_timeout.is_zero().then_some("client_timeout"));
         too_low.map_or(Ok(()), |name| Err(format!("{name} is too low")))
     }
 }
@@ -277,16 +268,12 @@ impl fmt::Display for Plan {
         writeln!(f, "\"run\": {},", text(serde_json::to_string(&self.run))?)?;
         writeln!(
             f,
-            "\"knobs\": {},",
-            text(serde_json::to_string_pretty(&self.knobs))?
+            "\"parameters\": {},",
+            text(serde_json::to_string_pretty(&self.parameters))?
         )?;
         writeln!(f, "\"end\": {},", text(serde_json::to_string(&self.end))?)?;
         write_list(f, "faults", &self.faults)?;
         writeln!(f, ",")?;
-        if !self.added_faults.is_empty() {
-            write_list(f, "added_faults", &self.added_faults)?;
-            writeln!(f, ",")?;
-        }
         write_list(f, "operations", &self.operations)?;
         writeln!(f, "}}")
     }
@@ -308,14 +295,15 @@ pub struct Script {
     /// When and how the fault phase ends.
     pub end: End,
     /// The scheduled faults: time, kind and sequence number.
-    pub strikes: Vec<(Time, Fault, u64)>,
+    pub injections: Vec<(Time, Fault, u64)>,
     /// The leader kills: time and sequence number.
     pub kills: Vec<(Time, u64)>,
     /// What each client still has to do.
     pub operations: BTreeMap<usize, VecDeque<PlannedOperation>>,
     /// The index of the node that each fault targets, by kind and sequence number.
     targets: BTreeMap<(Fault, u64), usize>,
-    pub(crate) added: Vec<(Time, AnyOccasion)>,
+    /// The scheduled faults of the independent kinds.
+    pub(crate) independent: Vec<(Time, Occasion)>,
 }
 
 impl Script {
@@ -324,29 +312,30 @@ impl Script {
     pub fn new(plan: &Plan) -> Self {
         let mut script = Self {
             end: plan.end,
-            strikes: Vec::new(),
+            injections: Vec::new(),
             kills: Vec::new(),
             operations: BTreeMap::new(),
             targets: BTreeMap::new(),
-            added: plan.added_faults.clone(),
+            independent: Vec::new(),
         };
-        // The kinds without a `gap` occur when their occasion arises, and need no entry.
-        script
-            .added
-            .retain(|(_, it)| it.fault.added().is_some_and(|kind| kind.gap > 0));
-        for &PlannedFault { at, fault } in &plan.faults {
+        for planned in &plan.faults {
             let Occasion {
                 fault,
                 place,
                 count,
-            } = fault;
+            } = planned.fault;
+            let (at, kind) = (planned.at, fault.kind());
             if let Place::Node(node_index) = place {
                 script.targets.insert((fault, count), node_index);
             }
             if fault == Fault::CRASH && count >= LEADER_KILL {
                 script.kills.push((at, count - LEADER_KILL));
-            } else if fault.kind().gap > 0 && count < LEADER_KILL {
-                script.strikes.push((at, fault, count));
+            } else if kind.gap == 0 {
+                // It occurs when its occasion arises, and needs no entry.
+            } else if kind.runs.is_some() {
+                script.independent.push((at, planned.fault));
+            } else if count < LEADER_KILL {
+                script.injections.push((at, fault, count));
             }
         }
         for operation in &plan.operations {
@@ -368,6 +357,3 @@ impl Script {
 pub fn occasions(plan: &Plan) -> BTreeSet<Occasion> {
     plan.faults.iter().map(|planned| planned.fault).collect()
 }
-
-#[doc(hidden)]
-pub use self::Parameters as Knobs;

@@ -36,7 +36,7 @@ pub enum Purpose {
     /// The reading pace of one watcher.
     Watcher = 10,
     /// When to check recovery from copies of the disks.
-    Fork = 11,
+    PowerCutCheck = 11,
     /// What one checkpoint does.
     Checkpoint = 12,
     /// Keys and their spread.
@@ -44,29 +44,19 @@ pub enum Purpose {
     /// The choice of the majority that is healed first.
     Heal = 14,
     /// The bootstrap simulation.
-    Birth = 15,
+    Bootstrap = 15,
     /// Corruption of durable records while a node is down.
-    Damage = 16,
+    DiskCorruption = 16,
     /// One snapshot transfer.
     Snapshot = 17,
     /// Faults of one request in transit, other than latency.
     Request = 18,
     /// Corruption of a message.
-    Spoil = 19,
+    FrameCorruption = 19,
     /// How late one timer fires.
-    Alarm = 20,
+    Timer = 20,
     /// Variations of one client operation.
-    Wish = 21,
-}
-
-/// The usual terms for the variants whose released names are unusual.
-impl Purpose {
-    pub(crate) const POWER_CUT_CHECK: Self = Self::Fork;
-    pub(crate) const BOOTSTRAP: Self = Self::Birth;
-    pub(crate) const DISK_CORRUPTION: Self = Self::Damage;
-    pub(crate) const FRAME_CORRUPTION: Self = Self::Spoil;
-    pub(crate) const TIMER: Self = Self::Alarm;
-    pub(crate) const VARIATION: Self = Self::Wish;
+    Variation = 21,
 }
 
 /// The seed of a run.

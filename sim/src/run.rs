@@ -10,16 +10,14 @@ use crate::check::blackbox::PartitionCounts;
 use crate::check::ledger::Ledger;
 use crate::env::clock::Time;
 use crate::faults::kind::Counters;
+use crate::marks::Mark;
 use crate::options::{Options, Run};
 use crate::plan::Plan;
-use crate::trace::coverage::{Mark, Marks};
+use crate::trace::coverage::Marks;
 use crate::trace::log::Log;
 use crate::trace::readable::{clip, simplify, wrap};
 use crate::trace::timeline::{Span, Timeline};
 use crate::world::{FaultSource, Simulation};
-
-#[doc(hidden)]
-pub use Instrumentation as Look;
 
 const REPORTED_LINES: usize = 30;
 
@@ -39,7 +37,7 @@ pub struct Instrumentation {
     /// Stop after this many steps.
     pub until: Option<u64>,
     /// The span to record for a diagram.
-    pub scene: Option<Span>,
+    pub timeline: Option<Span>,
     /// A coverage mark to treat as a failure, to find out how it is reached.
     pub mark: Option<Mark>,
 }
@@ -50,7 +48,7 @@ impl Default for Instrumentation {
             checks: true,
             lines: 0,
             until: None,
-            scene: None,
+            timeline: None,
             mark: None,
         }
     }
@@ -82,7 +80,7 @@ pub struct Report {
     /// Its event log, if enabled.
     pub log: Log,
     /// Its timeline, if recorded.
-    pub scene: Timeline,
+    pub timeline: Timeline,
     /// The violation, if any.
     pub failure: Option<Failure>,
 }
@@ -129,13 +127,13 @@ pub fn run_plan_and_record(plan: &Plan, instrumentation: Instrumentation) -> (Re
 /// Runs with `options`, and returns the run as a plan, up to its end or failure.
 #[must_use]
 pub fn run_and_record(options: Options, instrumentation: Instrumentation) -> (Report, Plan) {
-    execute(options, FaultSource::Noted, instrumentation)
+    execute(options, FaultSource::Recorded, instrumentation)
 }
 
 /// Runs with `options`.
 #[must_use]
 pub fn run_with(options: Options, instrumentation: Instrumentation) -> Report {
-    execute(options, FaultSource::Chance, instrumentation).0
+    execute(options, FaultSource::Random, instrumentation).0
 }
 
 fn execute(
@@ -155,7 +153,7 @@ fn execute(
         instrumentation.checks,
         Log::new(instrumentation.lines),
     );
-    if let Some(span) = instrumentation.scene {
+    if let Some(span) = instrumentation.timeline {
         simulation.record_timeline(span);
     }
     simulation.coverage.failing_mark = instrumentation.mark;
@@ -198,7 +196,7 @@ fn execute(
         marks: simulation.coverage.marks,
         ledger: simulation.checks.ledger,
         log: simulation.ctx.log,
-        scene: simulation.timeline,
+        timeline: simulation.timeline,
         failure,
     };
     (report, plan)
@@ -269,12 +267,6 @@ impl fmt::Display for Failure {
         write!(f, "replay: {}", self.replay)
     }
 }
-
-#[doc(hidden)]
-pub use self::{
-    plan_replay_command as replay_plan, replay_command as replay, run_and_record as planned,
-    run_plan_and_record as replanned,
-};
 
 #[cfg(test)]
 mod tests {

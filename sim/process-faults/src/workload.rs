@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use quorate_core::store::{Body, Settings};
 use quorate_harness::blocking::NoResponse;
 use quorate_sim::check::Violation;
-use quorate_sim::check::blackbox::{self, Clocks, History, Tally};
+use quorate_sim::check::blackbox::{self, Clocks, History, PartitionCounts};
 use quorate_sim::env::clock::Time;
 use rand::rngs::ChaCha12Rng;
 use rand::seq::IndexedRandom as _;
@@ -107,7 +107,7 @@ impl Workload {
                 wait_for("a final read", || self.attempt(&call, endpoint).transpose())??;
             }
         }
-        let mut tally = Tally::default();
+        let mut tally = PartitionCounts::default();
         match blackbox::check(&self.history(), &Clocks::default(), &[], false, &mut tally) {
             Ok(()) if tally.undecided > 0 => {
                 Err(format!("the checker gave up on round {}: {tally}", self.round).into())
@@ -189,7 +189,7 @@ impl Workload {
         };
         let unexpected = || format!("unexpected response to {request}: {json}");
         let response = parse_response(&json).ok_or_else(unexpected)?;
-        self.history().returns(self.now(), call.id, &response);
+        self.history().on_response(self.now(), call.id, &response);
         Ok(Some(json))
     }
 

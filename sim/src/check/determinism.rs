@@ -9,9 +9,6 @@ pub fn check_hashes_equal(first: u128, second: u128) -> Verdict {
     })
 }
 
-#[doc(hidden)]
-pub use self::check_hashes_equal as equal;
-
 #[cfg(test)]
 mod tests {
     use super::*;

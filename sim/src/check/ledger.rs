@@ -102,6 +102,3 @@ pub fn chain_hash(before: u128, entry: &Entry) -> u128 {
     let seed = xxhash_rust::xxh3::xxh3_64(&before.to_le_bytes());
     xxhash_rust::xxh3::xxh3_128_with_seed(&bytes, seed)
 }
-
-#[doc(hidden)]
-pub use self::chain_hash as chained;

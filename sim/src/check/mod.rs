@@ -37,7 +37,6 @@
 //! | codec, wal, peer-fault, panic | production code rejecting its own data, or panicking |
 
 pub mod blackbox;
-mod compat;
 pub mod consistency;
 pub mod data;
 mod decisions;
@@ -54,9 +53,6 @@ pub(crate) mod session;
 mod testing;
 pub(crate) mod v3;
 mod violation;
-
-#[doc(hidden)]
-pub use compat::checkers::*;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

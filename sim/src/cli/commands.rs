@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_sim::check::determinism;
 
-use quorate_sim::options::{Options, Profile, Run};
+use quorate_sim::options::{Options, Run};
 use quorate_sim::plan::Plan;
 use quorate_sim::report::diagram;
 use quorate_sim::run::{
@@ -17,7 +17,7 @@ use quorate_sim::run::{
 use quorate_sim::search::exhaustive::{Bounds, Budget, search_within};
 use quorate_sim::search::progress::Progress;
 use quorate_sim::search::shrink::Shrink;
-use quorate_sim::search::sweep::{Totals, sweep_tracked};
+use quorate_sim::search::sweep::{Selection, Totals, sweep};
 use quorate_sim::trace::log::FAILURE_LOG_LINES;
 use quorate_sim::trace::timeline::Span;
 
@@ -117,12 +117,8 @@ fn read_plan(path: &Path) -> io::Result<Plan> {
 fn shrink(out: &mut impl Write, args: &ShrinkArgs) -> io::Result<bool> {
     let (output, name) = (args.output.as_deref(), args.mark.as_deref());
     let limit = Duration::from_secs(args.seconds.into());
-    let mut plan = args.target.read()?.plan();
-    // A `Mark` goes to the shrinker, and a `CoverageMark` to the plan.
-    let mark = name.and_then(|name| name.parse().ok());
-    if let (Some(name), None) = (name, mark) {
-        plan.fail_at(name.parse().map_err(io::Error::other)?);
-    }
+    let plan = args.target.read()?.plan();
+    let mark = name.map(str::parse).transpose().map_err(io::Error::other)?;
     let Some(mut shrink) = Shrink::new(&plan, mark, limit) else {
         writeln!(
             io::stderr(),
@@ -132,7 +128,7 @@ fn shrink(out: &mut impl Write, args: &ShrinkArgs) -> io::Result<bool> {
     };
     let on_progress = |shrink: &Shrink| {
         let plan = &shrink.plan;
-        let (run, nodes) = (plan.run, plan.knobs.members);
+        let (run, nodes) = (plan.run, plan.parameters.members);
         let (operations, faults) = (plan.operations.len(), plan.faults.len());
         let _ = writeln!(
             io::stderr(),
@@ -222,7 +218,7 @@ fn show(out: &mut impl Write, args: ShowArgs) -> io::Result<bool> {
     let subject = args.target.read()?;
     let report = subject.run(Instrumentation {
         until: args.until,
-        scene: Some(span),
+        timeline: Some(span),
         ..Instrumentation::default()
     });
     let path = args.output.unwrap_or_else(|| subject.page());
@@ -267,20 +263,10 @@ fn print_speed(out: &mut impl Write, totals: &Totals) -> io::Result<()> {
 
 fn run_sweep(out: &mut impl Write, args: SweepArgs) -> io::Result<bool> {
     let (from, seeds) = (args.from, args.seeds);
-    // v3 clients and churn are in a seed's high bits, so the name can change the first seed.
-    let (profile, from) = match args.profile {
-        Some(name) if name == "v3" => {
-            let first = Run {
-                profile: Profile::Swarm,
-                seed: from,
-            };
-            (None, first.with_v3().seed)
-        }
-        Some(name) => {
-            let first: Run = format!("{name}:{from}").parse().map_err(io::Error::other)?;
-            (Some(first.profile), first.seed)
-        }
-        None => (None, from),
+    let selection = match args.profile.as_deref() {
+        None => Selection::Mix,
+        Some("v3") => Selection::V3Mix,
+        Some(name) => Selection::Like(format!("{name}:{from}").parse().map_err(io::Error::other)?),
     };
     if from.checked_add(seeds).is_none() {
         let description = format!("--from {from} plus --seeds {seeds} overflows 64 bits");
@@ -290,8 +276,8 @@ fn run_sweep(out: &mut impl Write, args: SweepArgs) -> io::Result<bool> {
     let failed = |failure: &Failure| progress.print(&format!("{failure}\n\n"));
     let totals = progress.report_during(|running| {
         let update = |totals: &Totals| progress.update(totals);
-        sweep_tracked(
-            profile,
+        sweep(
+            selection,
             from,
             seeds,
             args.fail_fast,
@@ -311,9 +297,9 @@ fn run_sweep(out: &mut impl Write, args: SweepArgs) -> io::Result<bool> {
     )?;
     writeln!(out, "{}", totals.marks)?;
 
-    let missing = match profile {
-        None => totals.missing_coverage(),
-        Some(_) => Vec::new(),
+    let missing = match selection {
+        Selection::Mix | Selection::V3Mix => totals.missing_coverage(),
+        Selection::Like(_) => Vec::new(),
     };
     if !missing.is_empty() {
         writeln!(out, "missing required coverage: {}", missing.join(" "))?;

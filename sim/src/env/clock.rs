@@ -132,9 +132,6 @@ impl Clock {
     }
 }
 
-#[doc(hidden)]
-pub use self::{CLOCK_CREATION as BEGINNING, coarsest_resolution as grain};
-
 #[cfg(test)]
 mod tests {
     use super::*;

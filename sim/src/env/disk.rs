@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-#[doc(hidden)]
-pub use super::compat::disk::{Disk, Job, Operation, SimFiles};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;

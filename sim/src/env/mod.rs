@@ -2,12 +2,8 @@
 
 pub(crate) mod bandwidth;
 pub mod clock;
-mod compat;
 pub mod disk;
 pub(crate) mod file_system;
 pub mod network;
 pub mod process;
 pub mod tables;
-
-#[doc(hidden)]
-pub use compat::{recovery, snapshot};

@@ -165,7 +165,7 @@ impl Network {
         if site.intensities().is_enabled(Fault::CORRUPT_FRAME) {
             let mut corruption =
                 self.seed
-                    .draw(Purpose::FRAME_CORRUPTION, link_index as u64, link.sent);
+                    .draw(Purpose::FrameCorruption, link_index as u64, link.sent);
             let is_corrupt = corruption.percent(site.intensities().scale(Fault::CORRUPT_FRAME, 10));
             if site.try_inject(Fault::CORRUPT_FRAME, is_corrupt) {
                 return Arrivals {

@@ -6,9 +6,6 @@ use std::rc::Rc;
 use quorate_core::LogId;
 use quorate_core::store::SliceId;
 
-#[doc(hidden)]
-pub use super::compat::{SLICE_PART, read_slice, remove_slices, write_slices};
-
 /// What the tables of a checkpoint hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tables {

@@ -3,6 +3,11 @@
 //! Reports, plans and the manual use a fault's ID, such as `N2`. Code uses its named constant, such
 //! as `Fault::MESSAGE_LOSS`. [`Kind`] explains the other columns.
 //!
+//! To add a fault, append it to [`Fault`] and to [`INDEPENDENT`], and inject it where the
+//! [`FaultSchedule`](super::schedule::FaultSchedule) allows. A fault with a nonzero `gap` is
+//! injected at scheduled times, and needs an arm in `Simulation::inject_independent`. Seeds, plans,
+//! sweeps and the shrinker need no change.
+//!
 //! # Expected behavior
 //!
 //! The guarantees must hold under each fault for clients that reach a working majority. These
@@ -39,21 +44,24 @@
 use super::kind::{Fault, Kind, Shown};
 
 macro_rules! family {
-    (#[$doc:meta] $table:ident: $(
+    (@runs) => { None };
+    (@runs $runs:literal) => { Some($runs) };
+    ($(#[$doc:meta])+ $table:ident: $(
         $id:ident $name:ident gap: $gap:literal disturbs: $disturbs:literal shown: $shown:ident
-        $what:literal,
+        $(runs: $runs:literal)? $what:literal,
     )*) => {
         impl Fault {
             $(#[doc = $what] pub(crate) const $name: Self = Self::$id;)*
         }
 
-        #[$doc]
+        $(#[$doc])+
         pub const $table: &[Kind] = &[$(Kind {
             fault: Fault::$name,
             what: $what,
             gap: $gap,
             disturbs: $disturbs,
             shown: Shown::$shown,
+            runs: family!(@runs $($runs)?),
         },)*];
     };
 }
@@ -214,4 +222,32 @@ family! {
         "a value is a hundred times as large as others",
     K9 ANY_NODE gap: 0 disturbs: false shown: ByItsEffects
         "a client sends a request to any node instead of the last known leader",
+}
+
+family! {
+    /// Faults that do not depend on the profile. Each has a random stream of its own, so a new
+    /// one leaves the other faults of a seed as they are.
+    INDEPENDENT:
+    P11 SLOW_STEPS gap: 0 disturbs: true shown: ByItsEffects runs: 50
+        "each step of a large operation takes milliseconds, so requests arrive in between",
+    P12 LOW_THRESHOLDS gap: 0 disturbs: false shown: ByItsEffects runs: 75
+        "members run with lower thresholds and write throttling than in production",
+    K10 QUICK_CANCEL gap: 0 disturbs: false shown: ByItsEffects runs: 40
+        "a client or an operator cancels a request, mostly just after it has arrived",
+    O1 BACKUP gap: 10 disturbs: false shown: ByItsEffects runs: 60
+        "an operator takes a backup of a member, and later restores it",
+    D16 SMALL_VOLUME gap: 0 disturbs: false shown: ByItsEffects runs: 42
+        "some members' volumes are so small that the run may fill them",
+    D17 FAILING_FILES gap: 4 disturbs: true shown: ByItsEffects runs: 60
+        "with D16, operations on one kind of file fail or hang for a while",
+    D18 CORRUPT_FILE gap: 6 disturbs: false shown: ByItsEffects runs: 50
+        "with D16, a value file or a history slice gets a flipped bit, or is deleted",
+    K11 TENANTS gap: 0 disturbs: false shown: ByItsEffects runs: 45
+        "with v3 clients, tenants meet quotas and rates, and crowds strain the client budget",
+    P13 PRIORITIES gap: 0 disturbs: false shown: ByItsEffects runs: 60
+        "members have leader priorities",
+    P14 HINTS gap: 0 disturbs: false shown: ByItsEffects runs: 70
+        "followers get a hint that their leader's process has ended: soon, late or never",
+    P15 FALSE_HINTS gap: 3 disturbs: true shown: ByItsEffects runs: 40
+        "one follower, or every one, gets that hint although it may be false",
 }

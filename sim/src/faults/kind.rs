@@ -1,4 +1,4 @@
-//! The released [`Fault`]s, which [`catalog`] describes, and a run's intensities and counters.
+//! The [`Fault`]s, which [`catalog`] describes, and a run's intensities and counters.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,10 +7,9 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::catalog;
-use super::id::{COUNT, FaultId};
 use crate::rng::Draw;
 
-/// A released kind of fault, by its ID in the manual. [`FaultId`] covers all kinds.
+/// A kind of fault, by its ID in the manual. Seeds depend on the order.
 #[expect(missing_docs, reason = "the catalog describes each fault")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fault {
@@ -78,15 +77,27 @@ pub enum Fault {
     M7,
     P9,
     N15,
+    P11,
+    P12,
+    K10,
+    O1,
+    D16,
+    D17,
+    D18,
+    K11,
+    P13,
+    P14,
+    P15,
 }
 
 /// The number of [`Fault`] variants.
-pub const KINDS: usize = catalog::NETWORK.len()
+const COUNT: usize = catalog::NETWORK.len()
     + catalog::DISK.len()
     + catalog::CLOCK.len()
     + catalog::PROCESS.len()
     + catalog::CLIENT.len()
-    + catalog::MEMBERSHIP.len();
+    + catalog::MEMBERSHIP.len()
+    + catalog::INDEPENDENT.len();
 
 impl Fault {
     /// The fault's catalog entry.
@@ -95,6 +106,11 @@ impl Fault {
         kinds()
             .find(|kind| kind.fault == self)
             .expect("every kind is in a table")
+    }
+
+    /// The random stream of an independent kind. It depends on the name, not on the position.
+    pub(crate) fn stream(self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(self.to_string().as_bytes())
     }
 }
 
@@ -129,6 +145,8 @@ pub struct Kind {
     pub disturbs: bool,
     /// How the diagram shows it.
     pub shown: Shown,
+    /// For an [independent](catalog::INDEPENDENT) kind, the percentage of runs that enable it.
+    pub runs: Option<u64>,
 }
 
 /// How the diagram shows a fault.
@@ -144,6 +162,11 @@ pub enum Shown {
 
 /// All kinds, family by family.
 pub fn kinds() -> impl Iterator<Item = &'static Kind> {
+    profile_kinds().chain(catalog::INDEPENDENT)
+}
+
+/// The kinds whose intensity a run's profile decides.
+pub fn profile_kinds() -> impl Iterator<Item = &'static Kind> {
     catalog::NETWORK
         .iter()
         .chain(catalog::DISK)
@@ -155,7 +178,7 @@ pub fn kinds() -> impl Iterator<Item = &'static Kind> {
 
 /// The intensity of each fault kind in a run, in percent. Zero disables it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "IntensityMap", try_from = "IntensityMap")]
+#[serde(into = "BTreeMap<Fault, u64>", try_from = "BTreeMap<Fault, u64>")]
 pub struct Intensities([u64; COUNT]);
 
 impl Intensities {
@@ -169,7 +192,7 @@ impl Intensities {
     #[must_use]
     pub fn swarm(draw: &mut Draw) -> Self {
         let mut intensities = Self::off();
-        let mut faults: Vec<Fault> = kinds().map(|kind| kind.fault).collect();
+        let mut faults: Vec<Fault> = profile_kinds().map(|kind| kind.fault).collect();
         faults.sort_unstable();
         for fault in faults {
             let is_enabled = draw.percent(50);
@@ -186,18 +209,6 @@ impl Intensities {
     pub const fn set(&mut self, fault: Fault, percent: u64) {
         assert!(percent <= 100, "an intensity is at most 100%");
         self.0[fault as usize] = percent;
-    }
-
-    /// Sets the intensity of any kind.
-    pub fn set_level(&mut self, fault: impl Into<FaultId>, percent: u64) {
-        assert!(percent <= 100, "an intensity is at most 100%");
-        self.0[fault.into().index()] = percent;
-    }
-
-    /// The intensity of any kind; zero is off.
-    #[must_use]
-    pub fn level(&self, fault: impl Into<FaultId>) -> u64 {
-        self.0[fault.into().index()]
     }
 
     /// Returns these intensities with the overrides in `overrides`.
@@ -240,33 +251,13 @@ impl From<Intensities> for BTreeMap<Fault, u64> {
 impl TryFrom<BTreeMap<Fault, u64>> for Intensities {
     type Error = String;
 
-    fn try_from(overrides: BTreeMap<Fault, u64>) -> Result<Self, String> {
-        let overrides = overrides.into_iter().map(|(id, level)| (id.into(), level));
-        IntensityMap(overrides.collect()).try_into()
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(transparent)]
-struct IntensityMap(BTreeMap<FaultId, u64>);
-
-impl From<Intensities> for IntensityMap {
-    fn from(intensities: Intensities) -> Self {
-        let levels = FaultId::all().map(|id| (id, intensities.level(id)));
-        Self(levels.filter(|&(_, level)| level > 0).collect())
-    }
-}
-
-impl TryFrom<IntensityMap> for Intensities {
-    type Error = String;
-
-    fn try_from(levels: IntensityMap) -> Result<Self, String> {
+    fn try_from(levels: BTreeMap<Fault, u64>) -> Result<Self, String> {
         let mut intensities = Self::off();
-        for (id, level) in levels.0 {
+        for (fault, level) in levels {
             if level > 100 {
-                return Err(format!("{id} has intensity {level}; the maximum is 100"));
+                return Err(format!("{fault} has intensity {level}; the maximum is 100"));
             }
-            intensities.set_level(id, level);
+            intensities.set(fault, level);
         }
         Ok(intensities)
     }
@@ -301,17 +292,6 @@ impl Counters {
         self.0[fault as usize]
     }
 
-    /// Counts one fault of any kind.
-    pub fn record(&mut self, fault: impl Into<FaultId>) {
-        self.0[fault.into().index()] += 1;
-    }
-
-    /// The count for any kind.
-    #[must_use]
-    pub fn times(&self, fault: impl Into<FaultId>) -> u64 {
-        self.0[fault.into().index()]
-    }
-
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         for (count, other_count) in self.0.iter_mut().zip(&other.0) {
@@ -333,6 +313,23 @@ impl fmt::Display for Counters {
 }
 
 fn list_nonzero(values: &[u64; COUNT]) -> String {
-    let ids = FaultId::all().filter(|id| values[id.index()] > 0);
-    Vec::from_iter(ids.map(|id| format!("{id}={}", values[id.index()]))).join(" ")
+    let all = kinds().map(|kind| (kind.fault, values[kind.fault as usize]));
+    let nonzero = all.filter(|&(_, value)| value > 0);
+    Vec::from_iter(nonzero.map(|(fault, value)| format!("{fault}={value}"))).join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kind_has_its_own_name_and_position() {
+        let mut positions = Vec::new();
+        for kind in kinds() {
+            assert_eq!(kind.fault.to_string().parse(), Ok(kind.fault));
+            positions.push(kind.fault as usize);
+        }
+        positions.sort_unstable();
+        assert_eq!(positions, Vec::from_iter(0..COUNT));
+    }
 }

@@ -1,6 +1,5 @@
 //! The kinds of fault, and the schedule that decides when each one is injected.
 
 pub mod catalog;
-pub mod id;
 pub mod kind;
 pub mod schedule;

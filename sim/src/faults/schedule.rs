@@ -12,7 +12,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::faults::id::FaultId;
 use crate::faults::kind::{Counters, Fault, Intensities};
 use crate::rng::Draw;
 use crate::text::convert_via_text;
@@ -111,69 +110,32 @@ pub struct Occasion {
     pub count: u64,
 }
 
-impl fmt::Display for Occasion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        AnyOccasion::from(*self).fmt(f)
-    }
-}
+convert_via_text!(Occasion);
 
-convert_via_text!(Occasion, AnyOccasion);
-
-impl FromStr for Occasion {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let occasion = text.parse::<AnyOccasion>()?.released();
-        occasion.ok_or_else(|| format!("`{text}` belongs in a plan's `added_faults`"))
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
-pub(crate) struct AnyOccasion {
-    pub fault: FaultId,
-    pub place: Place,
-    pub count: u64,
-}
-
-impl AnyOccasion {
-    fn new(fault: impl Into<FaultId>, place: Place, count: u64) -> Self {
+impl Occasion {
+    const fn new(fault: Fault, place: Place, count: u64) -> Self {
         Self {
-            fault: fault.into(),
+            fault,
             place,
             count,
         }
     }
-
-    fn released(self) -> Option<Occasion> {
-        Some(Occasion {
-            fault: self.fault.released()?,
-            place: self.place,
-            count: self.count,
-        })
-    }
 }
 
-impl From<Occasion> for AnyOccasion {
-    fn from(occasion: Occasion) -> Self {
-        Self::new(occasion.fault, occasion.place, occasion.count)
-    }
-}
-
-impl fmt::Display for AnyOccasion {
+impl fmt::Display for Occasion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.fault, self.place, self.count)
     }
 }
 
-impl FromStr for AnyOccasion {
+impl FromStr for Occasion {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = || format!("invalid fault `{text}`; expected an ID, a location and a number");
         let mut words = text.split(' ');
         let mut word = || words.next().ok_or_else(invalid);
-        let (fault, place, count) = (word()?.parse::<FaultId>()?, word()?.parse()?, word()?);
+        let (fault, place, count) = (word()?.parse::<Fault>()?, word()?.parse()?, word()?);
         let count = count.parse().map_err(|_| invalid())?;
         match words.next() {
             None => Ok(Self::new(fault, place, count)),
@@ -186,13 +148,12 @@ impl FromStr for AnyOccasion {
 #[derive(Clone, Debug)]
 pub struct FaultSchedule {
     /// The intensity of each kind.
-    pub dials: Intensities,
+    pub intensities: Intensities,
     /// How often each kind happened.
     pub counters: Counters,
     /// The planned faults, or `None` if they are random.
-    planned: Option<BTreeSet<AnyOccasion>>,
+    planned: Option<BTreeSet<Occasion>>,
     recorded: Option<Vec<(Time, Occasion)>>,
-    pub(crate) recorded_added: Vec<(Time, AnyOccasion)>,
     /// The simulation's true time, as opposed to a node's drifting clock. It dates recorded faults.
     pub now: Time,
 }
@@ -202,11 +163,10 @@ impl FaultSchedule {
     #[must_use]
     pub fn random(intensities: Intensities) -> Self {
         Self {
-            dials: intensities,
+            intensities,
             counters: Counters::default(),
             planned: None,
             recorded: None,
-            recorded_added: Vec::new(),
             now: Time(0),
         }
     }
@@ -215,29 +175,21 @@ impl FaultSchedule {
     #[must_use]
     pub fn planned(intensities: Intensities, occasions: BTreeSet<Occasion>) -> Self {
         Self {
-            planned: Some(occasions.into_iter().map(AnyOccasion::from).collect()),
+            planned: Some(occasions),
             ..Self::random(intensities)
         }
     }
 
-    pub(crate) const fn intensities(&self) -> &Intensities {
-        &self.dials
-    }
-
-    pub(crate) fn intensity(&self, fault: impl Into<FaultId>) -> u64 {
-        self.dials.level(fault)
+    pub(crate) fn intensity(&self, fault: Fault) -> u64 {
+        self.intensities.of(fault)
     }
 
     pub(crate) const fn is_enabled(&self, fault: Fault) -> bool {
-        self.dials.is_enabled(fault)
+        self.intensities.is_enabled(fault)
     }
 
     pub(crate) const fn scale(&self, fault: Fault, full: u64) -> u64 {
-        self.dials.scale(fault, full)
-    }
-
-    pub(crate) fn extend_plan(&mut self, occasions: impl Iterator<Item = AnyOccasion>) {
-        self.planned.get_or_insert_default().extend(occasions);
+        self.intensities.scale(fault, full)
     }
 
     /// Starts recording the faults that occur.
@@ -255,46 +207,28 @@ impl FaultSchedule {
     /// decides. Otherwise the result is `chance`, the caller's own random decision. If the fault
     /// then occurs, call [`Self::record_and_count`] or [`Self::record`].
     #[must_use]
-    pub fn should_inject(
-        &self,
-        fault: impl Into<FaultId>,
-        place: Place,
-        count: u64,
-        chance: bool,
-    ) -> bool {
+    pub fn should_inject(&self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
         match &self.planned {
             None => chance,
-            Some(planned) => planned.contains(&AnyOccasion::new(fault, place, count)),
+            Some(planned) => planned.contains(&Occasion::new(fault, place, count)),
         }
     }
 
     /// Records and counts a fault that took effect.
-    pub fn record_and_count(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
-        let fault = fault.into();
-        self.counters.record(fault);
+    pub fn record_and_count(&mut self, fault: Fault, place: Place, count: u64) {
+        self.counters.count(fault);
         self.record(fault, place, count);
     }
 
     /// Records a fault whose effects, if any, are counted later.
-    pub fn record(&mut self, fault: impl Into<FaultId>, place: Place, count: u64) {
+    pub fn record(&mut self, fault: Fault, place: Place, count: u64) {
         if let Some(recorded) = &mut self.recorded {
-            let occasion = AnyOccasion::new(fault, place, count);
-            match occasion.released() {
-                Some(released) => recorded.push((self.now, released)),
-                None => self.recorded_added.push((self.now, occasion)),
-            }
+            recorded.push((self.now, Occasion::new(fault, place, count)));
         }
     }
 
     /// Decides whether `fault` occurs here, and records and counts it if so.
-    pub fn try_inject(
-        &mut self,
-        fault: impl Into<FaultId>,
-        place: Place,
-        count: u64,
-        chance: bool,
-    ) -> bool {
-        let fault = fault.into();
+    pub fn try_inject(&mut self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
         let is_injected = self.should_inject(fault, place, count, chance);
         if is_injected {
             self.record_and_count(fault, place, count);
@@ -303,14 +237,7 @@ impl FaultSchedule {
     }
 
     /// Decides whether `fault` occurs here, and records it if so. The caller counts its effects.
-    pub fn try_arm(
-        &mut self,
-        fault: impl Into<FaultId>,
-        place: Place,
-        count: u64,
-        chance: bool,
-    ) -> bool {
-        let fault = fault.into();
+    pub fn try_arm(&mut self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
         let is_armed = self.should_inject(fault, place, count, chance);
         if is_armed {
             self.record(fault, place, count);
@@ -325,7 +252,7 @@ impl FaultSchedule {
 
     /// Stops all faults.
     pub fn stop(&mut self) {
-        self.dials = Intensities::off();
+        self.intensities = Intensities::off();
         self.planned = None;
     }
 
@@ -351,7 +278,7 @@ impl FaultSite<'_> {
     /// The intensity of each kind.
     #[must_use]
     pub const fn intensities(&self) -> &Intensities {
-        self.faults.intensities()
+        &self.faults.intensities
     }
 
     /// Draws whether `fault` applies. If it is enabled, the probability is at least one half and
@@ -373,14 +300,11 @@ impl FaultSite<'_> {
     }
 
     /// [`FaultSchedule::try_inject`].
-    pub fn try_inject(&mut self, fault: impl Into<FaultId>, chance: bool) -> bool {
+    pub fn try_inject(&mut self, fault: Fault, chance: bool) -> bool {
         self.faults
             .try_inject(fault, self.place, self.count, chance)
     }
 }
-
-#[doc(hidden)]
-pub use self::index_after_removal as seat_without;
 
 #[cfg(test)]
 mod tests {

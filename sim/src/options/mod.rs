@@ -18,8 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use self::mix::Mix;
 use crate::env::clock::nanos;
-use crate::faults::catalog::MEMBERSHIP;
-use crate::faults::id::{ADDED, FaultId};
+use crate::faults::catalog::{INDEPENDENT, MEMBERSHIP};
 use crate::faults::kind::{Fault, Intensities};
 use crate::rng::{Draw, Purpose, Seed};
 use crate::text::convert_via_text;
@@ -145,71 +144,52 @@ pub struct Run {
     pub profile: Profile,
     /// Its seed.
     pub seed: u64,
+    /// Whether members are added, promoted, removed and replaced. The profile is then `Swarm`.
+    pub has_churn: bool,
+    /// Whether every second client uses the v3 API.
+    pub has_v3: bool,
 }
 
 impl Run {
-    /// [`Profile`] is released, so the top byte of the seed encodes the newer kinds of run.
-    const CHURN_PREFIX: u64 = 0xc4 << 56;
-    /// The prefixes of mixed v2 and v3 runs, without and with churn.
-    const V3_PREFIX: u64 = 0xc3 << 56;
-    const V3_CHURN_PREFIX: u64 = 0xc7 << 56;
-    const SEED_MASK: u64 = (1 << 56) - 1;
+    /// The run `<profile>:<seed>`.
+    #[must_use]
+    pub const fn new(profile: Profile, seed: u64) -> Self {
+        Self {
+            profile,
+            seed,
+            has_churn: false,
+            has_v3: false,
+        }
+    }
 
-    /// The run `churn:<seed>`, which adds, promotes, removes and replaces members under other
-    /// faults. Only the low 56 bits of `seed` count.
+    /// The run `churn:<seed>`, which changes the members under other faults.
     #[must_use]
     pub const fn churn(seed: u64) -> Self {
         Self {
-            profile: Profile::Swarm,
-            seed: Self::CHURN_PREFIX | (seed & Self::SEED_MASK),
+            has_churn: true,
+            ..Self::new(Profile::Swarm, seed)
         }
     }
 
-    /// The run `v3-<profile>:<seed>`, in which every second client uses the v3 API. Only the low 56
-    /// bits of the seed count.
+    /// The run `v3-<profile>:<seed>`.
     #[must_use]
-    pub fn with_v3(self) -> Self {
-        let prefix = if self.is_churn() {
-            Self::V3_CHURN_PREFIX
-        } else {
-            Self::V3_PREFIX
-        };
+    pub const fn with_v3(self) -> Self {
         Self {
-            seed: prefix | (self.seed & Self::SEED_MASK),
+            has_v3: true,
             ..self
-        }
-    }
-
-    pub(crate) fn has_v3(self) -> bool {
-        self == self.with_v3()
-    }
-
-    fn is_churn(self) -> bool {
-        self.profile == Profile::Swarm
-            && matches!(
-                self.seed & !Self::SEED_MASK,
-                Self::CHURN_PREFIX | Self::V3_CHURN_PREFIX
-            )
-    }
-
-    pub(crate) fn number(self) -> u64 {
-        if self.is_churn() || self.has_v3() {
-            self.seed & Self::SEED_MASK
-        } else {
-            self.seed
         }
     }
 }
 
 impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let profile = if self.is_churn() {
+        let profile = if self.has_churn {
             "churn"
         } else {
             self.profile.name()
         };
-        let prefix = if self.has_v3() { "v3-" } else { "" };
-        write!(f, "{prefix}{profile}:{}", self.number())
+        let prefix = if self.has_v3 { "v3-" } else { "" };
+        write!(f, "{prefix}{profile}:{}", self.seed)
     }
 }
 
@@ -231,7 +211,7 @@ impl FromStr for Run {
             return Ok(Self::churn(seed));
         }
         let profile = profile.parse()?;
-        Ok(Self { profile, seed })
+        Ok(Self::new(profile, seed))
     }
 }
 
@@ -249,9 +229,9 @@ pub struct Options {
     /// The mean time between two operations of a client.
     pub think: Duration,
     /// The clients' request timeout.
-    pub patience: Duration,
+    pub client_timeout: Duration,
     /// The factor by which that timeout is longer in the fault phase.
-    pub waits: u32,
+    pub timeout_factor: u32,
     /// Limits and timeouts of the members.
     pub config: Config,
     /// The replicated settings, which the first operation applies.
@@ -259,26 +239,26 @@ pub struct Options {
     /// Bytes of a WAL segment.
     pub segment_bytes: u64,
     /// The intensity of each fault kind.
-    pub dials: Intensities,
+    pub intensities: Intensities,
     /// The mix of client operations.
     pub mix: Mix,
     /// How long a member takes between an input and its outputs.
-    pub turn: Duration,
+    pub poll_delay: Duration,
     /// The mean interval between power-cut checks on copied disks (R11), in longest election
     /// timeouts. Zero checks both the disks and whole stores as often as possible.
-    pub fork_every: u64,
+    pub power_cut_gap: u64,
     /// Whether the bootstrap simulation runs first.
-    pub births: bool,
+    pub simulates_bootstrap: bool,
     /// The percentage of corruptions that hit where a log was last overwritten.
-    pub seams: u64,
+    pub overwrite_corruption_percent: u64,
 }
 
 impl Options {
     /// The parameters of `run`.
     #[must_use]
     pub fn new(run: Run) -> Self {
-        let seed = Seed::new(run.number());
-        let stream = if run.is_churn() {
+        let seed = Seed::new(run.seed);
+        let stream = if run.has_churn {
             Profile::ALL.len()
         } else {
             run.profile as usize
@@ -300,16 +280,17 @@ impl Options {
             clients,
             operations,
             think: Duration::from_nanos(think),
-            patience: timeout_max * u32::try_from(size.between(1, 4)).expect("the factor fits u32"),
-            waits: timeout_factor(run.profile, &mut draw(8)),
+            client_timeout: timeout_max
+                * u32::try_from(size.between(1, 4)).expect("the factor fits u32"),
+            timeout_factor: timeout_factor(run.profile, &mut draw(8)),
             settings: settings(run.profile, &mut draw(3)),
             segment_bytes: *size.pick(&[4_096, 8_192, 16_384, 65_536]),
-            dials: Intensities::swarm(&mut draw(4)),
+            intensities: Intensities::swarm(&mut draw(4)),
             mix: Mix::new(run.profile, timeout_max, &mut draw(5)),
-            turn: Duration::from_micros(*size.pick(&[0, 0, 20, 200])),
-            fork_every: size.between(4, 14),
-            births: true,
-            seams: 0,
+            poll_delay: Duration::from_micros(*size.pick(&[0, 0, 20, 200])),
+            power_cut_gap: size.between(4, 14),
+            simulates_bootstrap: true,
+            overwrite_corruption_percent: 0,
             config,
         };
         let mut large = draw(9);
@@ -325,18 +306,18 @@ impl Options {
         }
         options.apply_profile(&mut draw(6));
         options.set_intensity(Fault::UPGRADE, upgrade_intensity(run, &mut draw(10)));
-        for kind in ADDED {
-            let mut draw = draw(kind.id.stream());
-            if draw.percent(kind.runs) {
-                options.dials.set_level(kind.id, draw.between(10, 100));
+        for kind in INDEPENDENT {
+            let mut draw = draw(kind.fault.stream());
+            if kind.runs.is_some_and(|runs| draw.percent(runs)) {
+                options.intensities.set(kind.fault, draw.between(10, 100));
             }
         }
         // The faults of files come together, since they suspend some checks of the other runs.
-        if options.dials.level(FaultId::SMALL_VOLUME) == 0 {
-            options.dials.set_level(FaultId::FAILING_FILES, 0);
-            options.dials.set_level(FaultId::CORRUPT_FILE, 0);
+        if options.intensities.of(Fault::SMALL_VOLUME) == 0 {
+            options.intensities.set(Fault::FAILING_FILES, 0);
+            options.intensities.set(Fault::CORRUPT_FILE, 0);
         }
-        if run.has_v3() {
+        if run.has_v3 {
             options.clients = options.clients.max(2);
         }
         if options.members == 1 && options.enables(Fault::FULL_DISK) {
@@ -354,27 +335,27 @@ impl Options {
     }
 
     pub(crate) fn has_churn(&self) -> bool {
-        self.run.is_churn()
+        self.run.has_churn
     }
 
     /// Whether a client uses the v3 API. The extra client that probes the cluster never does.
     pub(crate) fn uses_v3(&self, client: usize) -> bool {
-        self.run.has_v3() && client < self.clients && client.is_multiple_of(2)
+        self.run.has_v3 && client < self.clients && client.is_multiple_of(2)
     }
 
     /// Whether this is a mixed run that stays within the replicated history limits.
     pub(crate) fn keeps_history(&self) -> bool {
-        self.run.has_v3() && self.settings.history_bytes == Settings::default().history_bytes
+        self.run.has_v3 && self.settings.history_bytes == Settings::default().history_bytes
     }
 
     /// Whether this mixed run activates cluster format 4, and its v3 clients purge.
     pub(crate) fn purges(&self) -> bool {
-        let mut draw = Seed::new(self.run.number()).draw(Purpose::Options, u64::MAX, 1);
-        self.run.has_v3() && !self.keeps_history() && draw.one_in(3)
+        let mut draw = Seed::new(self.run.seed).draw(Purpose::Options, u64::MAX, 1);
+        self.run.has_v3 && !self.keeps_history() && draw.one_in(3)
     }
 
     pub(crate) fn fault_steps_max(&self) -> u64 {
-        let mut draw = Seed::new(self.run.number()).draw(Purpose::Options, u64::MAX, 2);
+        let mut draw = Seed::new(self.run.seed).draw(Purpose::Options, u64::MAX, 2);
         // These two are about what happens over a long time.
         let needs_time = matches!(self.run.profile, Profile::LongQuiet | Profile::LeaderKiller);
         if needs_time || draw.one_in(RUNS_PER_LONG_RUN) {
@@ -390,33 +371,29 @@ impl Options {
         longest_election(&self.config)
     }
 
-    pub(crate) const fn intensities(&self) -> &Intensities {
-        &self.dials
-    }
-
     pub(crate) const fn enables(&self, fault: Fault) -> bool {
-        self.dials.is_enabled(fault)
+        self.intensities.is_enabled(fault)
     }
 
     /// The clients' request timeout outside the fault phase.
     pub(crate) const fn client_timeout(&self) -> Duration {
-        self.patience
+        self.client_timeout
     }
 
     pub(crate) fn power_cut_interval(&self) -> Option<u64> {
-        (self.fork_every > 0).then_some(self.fork_every)
+        (self.power_cut_gap > 0).then_some(self.power_cut_gap)
     }
 
     const fn set_intensity(&mut self, fault: Fault, percent: u64) {
-        self.dials.set(fault, percent);
+        self.intensities.set(fault, percent);
     }
 
     fn add_faults(&mut self, faults: &[(Fault, u64)]) {
-        self.dials = self.dials.clone().with(faults);
+        self.intensities = self.intensities.clone().with(faults);
     }
 
     fn use_only_faults(&mut self, faults: &[(Fault, u64)]) {
-        self.dials = Intensities::off().with(faults);
+        self.intensities = Intensities::off().with(faults);
     }
 
     /// Whether corruption may affect a majority.
@@ -433,7 +410,7 @@ fn upgrade_intensity(run: Run, draw: &mut Draw) -> u64 {
     if run.profile == Profile::LeaderKiller || !draw.one_in(4) {
         return 0;
     }
-    if run.has_v3() {
+    if run.has_v3 {
         return 100;
     }
     *draw.pick(&[1, 30, 60, 100])
@@ -551,14 +528,14 @@ impl fmt::Display for Options {
             self.clients,
             self.operations,
             self.think,
-            self.patience * self.waits
+            self.client_timeout * self.timeout_factor
         )?;
-        writeln!(f, "faults: {}", self.dials)?;
+        writeln!(f, "faults: {}", self.intensities)?;
         writeln!(f, "operations: {}", self.mix)?;
         writeln!(
             f,
             "step latency {:?}, WAL segments of {} bytes",
-            self.turn, self.segment_bytes
+            self.poll_delay, self.segment_bytes
         )?;
         writeln!(f, "{:?}", self.config)?;
         write!(f, "{:?}", self.settings)
@@ -568,17 +545,17 @@ impl fmt::Display for Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::faults::kind::kinds;
+    use crate::faults::kind::profile_kinds;
 
     const fn swarm(seed: u64) -> Run {
         let profile = Profile::Swarm;
-        Run { profile, seed }
+        Run::new(profile, seed)
     }
 
     #[test]
     fn run_names_round_trip() {
         for profile in Profile::ALL {
-            let run = Run { profile, seed: 7 };
+            let run = Run::new(profile, 7);
             assert_eq!(run.to_string().parse(), Ok(run));
             assert_eq!(run.with_v3().to_string(), format!("v3-{run}"));
             assert_eq!(format!("v3-{run}").parse(), Ok(run.with_v3()));
@@ -597,7 +574,7 @@ mod tests {
         assert!((25..75).contains(&on(Fault::UPGRADE)));
         let mut disabled_in_swarm = vec![Fault::EXCESSIVE_DRIFT, Fault::UPGRADE];
         disabled_in_swarm.extend(MEMBERSHIP.iter().map(|kind| kind.fault));
-        for kind in kinds().filter(|kind| !disabled_in_swarm.contains(&kind.fault)) {
+        for kind in profile_kinds().filter(|kind| !disabled_in_swarm.contains(&kind.fault)) {
             assert!((60..140).contains(&on(kind.fault)), "{}", kind.fault);
         }
     }

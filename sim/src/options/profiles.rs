@@ -5,14 +5,14 @@ use std::time::Duration;
 use super::{Options, Profile};
 use crate::env::clock::nanos;
 use crate::faults::catalog::MEMBERSHIP;
-use crate::faults::kind::{Fault, kinds};
+use crate::faults::kind::{Fault, profile_kinds};
 use crate::rng::Draw;
 
 impl Options {
     fn add_churn(&mut self, draw: &mut Draw) {
         self.members = *draw.pick(&[1, 2, 3, 3, 3, 4, 5]);
         // Membership changes need a responsive quorum, so turn off 40% of the other faults.
-        for kind in kinds() {
+        for kind in profile_kinds() {
             if draw.percent(40) {
                 self.set_intensity(kind.fault, 0);
             }
@@ -116,7 +116,7 @@ impl Options {
             }
             Profile::Rot => {
                 self.members = *draw.pick(&[3, 3, 5]);
-                self.seams = draw.between(40, 95);
+                self.overwrite_corruption_percent = draw.between(40, 95);
                 // Seal early, so that the last record can be corrupted too.
                 self.config.seal_after = Duration::from_millis(draw.between(5, 40));
                 self.clients = self.clients.min(4);

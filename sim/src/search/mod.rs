@@ -1,7 +1,6 @@
 //! Ways to find and minimize failing runs.
 
 pub mod exhaustive;
-#[doc(hidden)]
 pub mod progress;
 pub mod shrink;
 pub mod sweep;

@@ -13,13 +13,12 @@ use quorate_core::{Config, V2Index};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::env::clock::Time;
-use crate::faults::id::FaultId;
-use crate::faults::kind::Fault;
+use crate::faults::kind::{Fault, kinds};
 use crate::faults::schedule::{Place, index_after_removal};
+use crate::marks::Mark;
 use crate::options::{Options, longest_election};
 use crate::plan::{End, LEADER_KILL, Parameters, Plan, PlannedOperation};
 use crate::run::{Failure, Instrumentation, Report, run_and_record, run_plan_and_record};
-use crate::trace::coverage::Mark;
 use crate::workload::PlannedRequest;
 
 /// The state of a minimization.
@@ -77,7 +76,7 @@ impl Shrink {
     fn sample_constantly(&mut self) {
         if SAMPLED_PROPERTIES.contains(&self.failure.violation.id) {
             let mut plan = self.plan.clone();
-            plan.knobs.fork_every = 0;
+            plan.parameters.power_cut_gap = 0;
             self.adopt_first_failing(vec![plan]);
         }
     }
@@ -115,8 +114,8 @@ impl Shrink {
     /// Tries frequent checkpoints, which expose sooner any failure that needs one.
     fn try_early_checkpoints(&mut self) {
         let mut plan = self.plan.clone();
-        plan.knobs.config.checkpoint_interval = Duration::from_millis(100);
-        plan.knobs.config.checkpoint_bytes = 1;
+        plan.parameters.config.checkpoint_interval = Duration::from_millis(100);
+        plan.parameters.config.checkpoint_bytes = 1;
         if plan != self.plan {
             self.adopt_first_failing(vec![plan]);
         }
@@ -243,10 +242,8 @@ impl Shrink {
             |plan| kinds_in(plan).len(),
             |plan, range| {
                 for &kind in &kinds_in(plan)[range] {
-                    plan.faults
-                        .retain(|planned| kind != planned.fault.fault.into());
-                    plan.added_faults.retain(|(_, it)| it.fault != kind);
-                    plan.knobs.dials.set_level(kind, 0);
+                    plan.faults.retain(|planned| kind != planned.fault.fault);
+                    plan.parameters.intensities.set(kind, 0);
                 }
             },
         );
@@ -308,8 +305,8 @@ impl Shrink {
     }
 
     fn remove_nodes(&mut self) {
-        while self.plan.knobs.members > 1 {
-            let node_indexes = 0..self.plan.knobs.members;
+        while self.plan.parameters.members > 1 {
+            let node_indexes = 0..self.plan.parameters.members;
             let candidates = node_indexes
                 .rev()
                 .map(|node_index| without_node(&self.plan, node_index));
@@ -335,11 +332,6 @@ impl Shrink {
             parts,
             |plan| plan.faults.len(),
             |plan, range| drop(plan.faults.drain(range)),
-        );
-        self.remove_ranges(
-            parts,
-            |plan| plan.added_faults.len(),
-            |plan, range| drop(plan.added_faults.drain(range)),
         );
     }
 
@@ -413,7 +405,7 @@ impl Shrink {
     fn reset_parameters(&mut self) {
         for reset in PARAMETER_RESETS {
             let mut plan = self.plan.clone();
-            reset(&mut plan.knobs);
+            reset(&mut plan.parameters);
             if plan != self.plan {
                 self.adopt_first_failing(vec![plan]);
             }
@@ -433,12 +425,12 @@ const SAMPLED_PROPERTIES: [&str; 4] = ["R11", "B2", "E5", "W6"];
 
 const PARAMETER_RESETS: [fn(&mut Parameters); 18] = [
     // No bootstrap simulation, no poll delay, and normal client timeouts.
-    |parameters| parameters.births = false,
-    |parameters| parameters.turn = Duration::ZERO,
-    |parameters| parameters.waits = 1,
+    |parameters| parameters.simulates_bootstrap = false,
+    |parameters| parameters.poll_delay = Duration::ZERO,
+    |parameters| parameters.timeout_factor = 1,
     |parameters| parameters.segment_bytes = 65_536,
     |parameters| parameters.settings = Settings::default(),
-    |parameters| parameters.patience = longest_election(&parameters.config),
+    |parameters| parameters.client_timeout = longest_election(&parameters.config),
     |parameters| parameters.config.batch_bytes_max = Config::default().batch_bytes_max,
     |parameters| parameters.config.batch_entries_max = Config::default().batch_entries_max,
     |parameters| parameters.config.uncommitted_bytes_max = Config::default().uncommitted_bytes_max,
@@ -501,15 +493,13 @@ fn cut_out(plan: &mut Plan, from: Time, to: Time) {
         }
     };
     plan.faults.retain(|planned| stays(planned.at));
-    plan.added_faults.retain(|&(at, _)| stays(at));
     plan.operations.retain(|operation| stays(operation.at));
     let faults = plan.faults.iter_mut().map(|planned| &mut planned.at);
     let operations = plan
         .operations
         .iter_mut()
         .map(|operation| &mut operation.at);
-    let added = plan.added_faults.iter_mut().map(|(at, _)| at);
-    for at in faults.chain(added).chain(operations) {
+    for at in faults.chain(operations) {
         *at = moved(*at);
     }
     plan.end = match plan.end {
@@ -520,35 +510,32 @@ fn cut_out(plan: &mut Plan, from: Time, to: Time) {
 
 fn without_node(plan: &Plan, removed: usize) -> Plan {
     let mut plan = plan.clone();
-    plan.knobs.members -= 1;
+    plan.parameters.members -= 1;
     let renumber = |place: &mut Place| place.without(removed).map(|new| *place = new).is_some();
     plan.faults.retain_mut(|it| renumber(&mut it.fault.place));
-    plan.added_faults
-        .retain_mut(|(_, it)| renumber(&mut it.place));
     for operation in &mut plan.operations {
-        let node_index = &mut operation.wanted.seat;
+        let node_index = &mut operation.details.node_index;
         *node_index = index_after_removal(*node_index, removed).unwrap_or_default();
     }
     plan
 }
 
 fn is_write(operation: &PlannedOperation) -> bool {
-    matches!(operation.wanted.request(), PlannedRequest::Write(_))
+    matches!(operation.details.request(), PlannedRequest::Write(_))
 }
 
 fn watch_start(operation: &mut PlannedOperation) -> Option<&mut V2Index> {
-    match &mut operation.wanted.wish {
+    match &mut operation.details.request {
         PlannedRequest::Watch { since, .. } => since.as_mut(),
         PlannedRequest::Write(_) | PlannedRequest::Read(_) => None,
     }
 }
 
-fn kinds_in(plan: &Plan) -> Vec<FaultId> {
-    let released = plan.faults.iter().map(|it| it.fault.fault.into());
-    let added = plan.added_faults.iter().map(|(_, it)| it.fault);
-    let enabled = FaultId::all().filter(|&id| plan.knobs.intensities().level(id) > 0);
-    let kinds: BTreeSet<FaultId> = released.chain(added).chain(enabled).collect();
-    kinds.into_iter().collect()
+fn kinds_in(plan: &Plan) -> Vec<Fault> {
+    let planned = plan.faults.iter().map(|it| it.fault.fault);
+    let all = kinds().map(|kind| kind.fault);
+    let enabled = all.filter(|&fault| plan.parameters.intensities.is_enabled(fault));
+    Vec::from_iter(BTreeSet::from_iter(planned.chain(enabled)))
 }
 
 fn clients(plan: &Plan) -> Vec<usize> {
@@ -558,8 +545,9 @@ fn clients(plan: &Plan) -> Vec<usize> {
 
 fn item_count_max(plan: &Plan) -> usize {
     let time_slices = time_slices(plan);
-    let faults = plan.faults.len().max(plan.added_faults.len());
-    time_slices.max(faults).max(plan.operations.len())
+    time_slices
+        .max(plan.faults.len())
+        .max(plan.operations.len())
 }
 
 fn time_slices(plan: &Plan) -> usize {

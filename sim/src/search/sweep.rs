@@ -6,11 +6,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::check::blackbox::PartitionCounts;
-use crate::faults::id::FaultId;
 use crate::faults::kind::Counters;
+use crate::faults::kind::kinds;
+use crate::marks::{Reach, SEEDS};
 use crate::options::{Profile, Run};
 use crate::run::{Failure, Instrumentation, Report, run};
-use crate::trace::coverage::{Marks, SEEDS};
+use crate::trace::coverage::Marks;
 use crate::trace::log::FAILURE_LOG_LINES;
 
 /// The totals of a sweep.
@@ -65,10 +66,10 @@ impl Totals {
         if self.passed + self.failed < SEEDS {
             return Vec::new();
         }
-        let marks = self.marks.missing_due().into_iter();
-        let faults = FaultId::all()
-            .filter(|&id| self.counters.times(id) == 0)
-            .map(String::from);
+        let marks = self.marks.missing(Reach::Due).into_iter();
+        let faults = kinds()
+            .filter(|kind| self.counters.of(kind.fault) == 0)
+            .map(|kind| kind.fault.to_string());
         marks.map(str::to_owned).chain(faults).collect()
     }
 
@@ -84,29 +85,6 @@ impl Totals {
     pub fn rate(&self) -> u128 {
         u128::from(self.operations) * 1_000_000 / self.real.as_micros().max(1)
     }
-}
-
-/// Runs the seeds `from..from + seeds` of `profile` on all processors. Without a profile,
-/// [`default_run`] picks each run. Calls `on_failure` for each failure and `on_progress` after each
-/// seed. With `fail_fast`, stops at the first failure.
-pub fn sweep(
-    profile: Option<Profile>,
-    from: u64,
-    seeds: u64,
-    fail_fast: bool,
-    on_failure: impl Fn(&Failure) + Sync,
-    on_progress: impl Fn(&Totals) + Sync,
-) -> Totals {
-    let running = Running::default();
-    sweep_tracked(
-        profile,
-        from,
-        seeds,
-        fail_fast,
-        &running,
-        on_failure,
-        on_progress,
-    )
 }
 
 /// The runs of a sweep that are in progress, each with the time at which it began.
@@ -127,9 +105,11 @@ impl Running {
     }
 }
 
-/// Like [`sweep`], and keeps `running` up to date, so that another thread can name a slow run.
-pub fn sweep_tracked(
-    profile: Option<Profile>,
+/// Runs the seeds `from..from + seeds` on all processors. Calls `on_failure` for each failure and
+/// `on_progress` after each seed. With `fail_fast`, stops at the first failure. It keeps `running`
+/// up to date, so that another thread can name a slow run.
+pub fn sweep(
+    selection: Selection,
     from: u64,
     seeds: u64,
     fail_fast: bool,
@@ -150,11 +130,7 @@ pub fn sweep_tracked(
                     else {
                         return;
                     };
-                    let seed = from + offset;
-                    let name = match profile {
-                        None => default_run(seed),
-                        Some(profile) => Run { profile, seed },
-                    };
+                    let name = selection.run(from + offset);
                     let start = Instant::now();
                     running.lock().push((name, start));
                     let report = run(name, Instrumentation::default());
@@ -205,27 +181,36 @@ pub fn with_last_events(
     })
 }
 
+/// The runs that a sweep makes of its seeds.
+#[derive(Clone, Copy, Debug)]
+pub enum Selection {
+    /// The [default mix](default_run).
+    Mix,
+    /// The default mix, with v3 clients in every run.
+    V3Mix,
+    /// Runs that differ from this one only in their seed.
+    Like(Run),
+}
+
+impl Selection {
+    fn run(self, seed: u64) -> Run {
+        match self {
+            Self::Mix => default_run(seed),
+            Self::V3Mix => default_run(seed).with_v3(),
+            Self::Like(run) => Run { seed, ..run },
+        }
+    }
+}
+
 /// The run for a seed of the default sweep. One in five has churn, and five in seven have v3
-/// clients, as does every seed from [`Run::with_v3`].
+/// clients.
 #[must_use]
 pub fn default_run(seed: u64) -> Run {
-    let requested = Run {
-        profile: Profile::Swarm,
-        seed,
-    };
-    let seed = requested.number();
     let run = match seed % 5 {
         3 => Run::churn(seed),
-        _ => Run {
-            profile: default_profile(seed),
-            seed,
-        },
+        _ => Run::new(default_profile(seed), seed),
     };
-    if requested.has_v3() || seed % 7 < 5 {
-        run.with_v3()
-    } else {
-        run
-    }
+    if seed % 7 < 5 { run.with_v3() } else { run }
 }
 
 /// The profile for a seed of the default sweep, apart from churn. Every fifth seed takes the next
@@ -239,14 +224,11 @@ pub fn default_profile(seed: u64) -> Profile {
     }
 }
 
-#[doc(hidden)]
-pub use self::{default_profile as usual, with_last_events as explained};
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::faults::kind::Fault;
-    use crate::trace::coverage::{Mark, Reach, TABLE};
+    use crate::marks::{Mark, TABLE};
 
     #[test]
     fn a_sweep_of_enough_seeds_must_have_seen_every_mark_and_fault() {
@@ -257,8 +239,8 @@ mod tests {
         for entry in TABLE.iter().filter(|entry| entry.mark != Mark::TwoLeaders) {
             totals.marks.add_if(entry.reach == Reach::Due, entry.mark);
         }
-        for id in FaultId::all().filter(|&id| id != Fault::READ_ERROR.into()) {
-            totals.counters.record(id);
+        for kind in kinds().filter(|kind| kind.fault != Fault::READ_ERROR) {
+            totals.counters.count(kind.fault);
         }
         assert_eq!(
             totals.missing_coverage(),
@@ -266,10 +248,6 @@ mod tests {
             "a short sweep requires nothing"
         );
         totals.failed = 1;
-        let added = crate::marks::NAMES;
-        assert_eq!(
-            totals.missing_coverage(),
-            [&["two-leaders"], added, &["D10"]].concat()
-        );
+        assert_eq!(totals.missing_coverage(), ["two-leaders", "D10"]);
     }
 }

@@ -75,12 +75,6 @@ impl fmt::Debug for Trace {
     }
 }
 
-#[doc(hidden)]
-pub use self::{
-    BOOTSTRAP as FOUNDED, NOTIFY as NOTIFIES, PERSIST as PERSISTS, PROCESS_END as ENDS,
-    RESPONSE as ANSWERS, SEND as SENDS,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -204,6 +204,3 @@ pub fn truncate(text: String) -> String {
         None => text,
     }
 }
-
-#[doc(hidden)]
-pub use self::{request as asked, response as answer, truncate as cut};

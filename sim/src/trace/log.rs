@@ -5,8 +5,6 @@ use std::collections::VecDeque;
 use quorate_core::protocol::PeerMessage;
 use quorate_core::replica::{Input, Output, Reply};
 
-#[doc(hidden)]
-pub use super::compat::{describe, describe_input};
 use super::labels;
 use crate::env::clock::Time;
 
@@ -152,6 +150,3 @@ pub(crate) fn output_line(node_index: usize, output: &Output) -> String {
         _ => format!("n{node_index} > {output:?}"),
     }
 }
-
-#[doc(hidden)]
-pub use self::FAILURE_LOG_LINES as LAST;

@@ -1,6 +1,5 @@
 //! The events of a run, and its hash, text log, timeline and coverage, which never change it (X5).
 
-mod compat;
 pub mod coverage;
 pub mod event;
 mod hash;

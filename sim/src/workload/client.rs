@@ -62,7 +62,7 @@ pub struct Pending {
     /// The attempt's number.
     pub attempt: u64,
     /// The index of the node that it is sent to.
-    pub seat: usize,
+    pub node_index: usize,
 }
 
 impl Pending {
@@ -71,7 +71,7 @@ impl Pending {
             operation,
             asked: request,
             attempt: 1,
-            seat: node_index,
+            node_index,
         }
     }
 
@@ -80,7 +80,7 @@ impl Pending {
     }
 
     pub(crate) const fn node_index(&self) -> usize {
-        self.seat
+        self.node_index
     }
 
     pub(crate) const fn attempt_id(&self, client: usize) -> AttemptId {
@@ -98,7 +98,7 @@ impl Pending {
             client,
             operation: self.operation,
             attempt: self.attempt,
-            seat: self.seat,
+            node_index: self.node_index,
             asked: self.asked.clone(),
             is_needless: is_duplicate,
         }
@@ -121,7 +121,7 @@ pub struct Attempt {
     /// The attempt's number.
     pub attempt: u64,
     /// The index of the node that it is sent to.
-    pub seat: usize,
+    pub node_index: usize,
     /// The request.
     pub asked: Invocation,
     /// Whether this is a duplicate whose response the client does not await.
@@ -150,7 +150,7 @@ impl Attempt {
     }
 
     pub(crate) const fn node_index(&self) -> usize {
-        self.seat
+        self.node_index
     }
 
     pub(crate) const fn is_duplicate(&self) -> bool {
@@ -232,7 +232,7 @@ impl Client {
         let client = self.number as u64;
         let mut draw = seed.draw(Purpose::Workload, client, number);
         // A second stream, so that new variations do not change the basic operations.
-        let mut variation = seed.draw(Purpose::VARIATION, client, number);
+        let mut variation = seed.draw(Purpose::Variation, client, number);
         let id = self.request_id(options, number, &mut draw);
         let padding = variation
             .percent(intensities.scale(Fault::LARGE_REQUEST, 20))
@@ -251,7 +251,7 @@ impl Client {
             // This stream is the same for every client and operation of the run.
             let mut run_draw = seed.draw(Purpose::Workload, u64::MAX, 0);
             generator.generate(&mut run_draw, id, self.memory.authorized)
-        } else if options.run.has_v3() && variation.percent(15) {
+        } else if options.run.has_v3 && variation.percent(15) {
             contend(&self.memory, &tag, id, &mut draw)
         } else {
             let mut request = generate(
@@ -291,10 +291,10 @@ impl Client {
         }
         GeneratedOperation {
             number,
-            seat: node_index,
+            node_index,
             pace: (credit, Duration::from_millis(read_millis)),
             early,
-            wish: request,
+            request,
         }
     }
 
@@ -304,7 +304,7 @@ impl Client {
             super::boundaries::apply(request, draw);
         }
         // The black-box checker, which runs without v3 clients, does not know this operation.
-        if options.run.has_v3()
+        if options.run.has_v3
             && draw.one_in(300)
             && let PlannedRequest::Write(command) = request
         {
@@ -326,7 +326,7 @@ impl Client {
         self.begun = generated.number;
         let operation = ((self.number as u64) << 32) | self.begun;
         let node_index = generated.node_index();
-        let request = match generated.wish {
+        let request = match generated.request {
             PlannedRequest::Watch {
                 filter,
                 since,
@@ -357,7 +357,7 @@ impl Client {
             PlannedRequest::Read(query) => Invocation::Read(query),
         };
         self.pending = Some(Pending::new(operation, request, node_index));
-        Started::Operation { seat: node_index }
+        Started::Operation { node_index }
     }
 
     /// Creates a stream for the first event from `since` on, at any key, and returns its number.
@@ -513,7 +513,7 @@ impl Client {
             return Step::Over;
         }
         pending.attempt += 1;
-        pending.seat = self.favourite;
+        pending.node_index = self.favourite;
         Step::Ask {
             after: after * u32::try_from(draw.between(1, 3)).expect("the factor fits u32"),
         }
@@ -569,30 +569,32 @@ pub struct GeneratedOperation {
     /// Its sequence number at the client.
     pub number: u64,
     /// The node to ask first. A watch is opened anywhere.
-    pub seat: usize,
+    #[serde(alias = "seat")]
+    pub node_index: usize,
     /// For a watch: the credit granted at a time, and the time taken to read it.
     pub pace: (u32, Duration),
     /// For a watch: more credit is requested when this much remains.
     #[serde(default)]
     pub early: u32,
     /// The operation.
-    pub wish: PlannedRequest,
+    #[serde(alias = "wish")]
+    pub request: PlannedRequest,
 }
 
 impl GeneratedOperation {
     pub(crate) const fn request(&self) -> &PlannedRequest {
-        &self.wish
+        &self.request
     }
 
     pub(crate) const fn node_index(&self) -> usize {
-        self.seat
+        self.node_index
     }
 
     /// Whether this is a slow watcher (K5).
     #[must_use]
     pub fn is_slow(&self) -> bool {
         let slowest = Duration::from_millis(SLOWEST_MILLIS);
-        matches!(self.wish, PlannedRequest::Watch { .. }) && self.pace.1 >= slowest
+        matches!(self.request, PlannedRequest::Watch { .. }) && self.pace.1 >= slowest
     }
 }
 
@@ -602,7 +604,7 @@ pub enum Started {
     /// An operation at this node.
     Operation {
         /// The node's index.
-        seat: usize,
+        node_index: usize,
     },
     /// A watch stream, which may replace the oldest one.
     Stream {
@@ -638,6 +640,3 @@ pub fn digest(result: &Result<Response, RequestError>) -> u64 {
     };
     xxhash_rust::xxh3::xxh3_64(text.as_bytes())
 }
-
-#[doc(hidden)]
-pub use self::{GeneratedOperation as Wanted, Started as Begun};

@@ -14,9 +14,6 @@ use crate::make::{self, put};
 use crate::options::mix::{Kind, Mix};
 use crate::rng::Draw;
 
-#[doc(hidden)]
-pub use PlannedRequest as Wish;
-
 /// A client's next operation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PlannedRequest {
@@ -420,9 +417,6 @@ pub(super) fn choose(paths: &[Path], draw: &mut Draw) -> Path {
     let skewed = draw.index(end + 1);
     paths[skewed].clone()
 }
-
-#[doc(hidden)]
-pub use self::generate as wish;
 
 #[cfg(test)]
 mod tests {

@@ -17,7 +17,6 @@
 
 mod clients;
 pub(crate) mod cluster;
-mod compat;
 mod drills;
 pub(crate) mod event_loop;
 pub mod heal;
@@ -28,14 +27,6 @@ mod session;
 mod storage;
 
 pub use self::cluster::bootstrap;
-pub use self::compat::World;
-pub use self::event_loop::queue;
-pub use self::member::node;
-#[doc(hidden)]
-pub use crate::trace::event;
-
-#[doc(hidden)]
-pub use FaultSource as Course;
 
 use std::time::Duration;
 
@@ -47,8 +38,8 @@ use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::{CLOCK_CREATION, Clock, Time, coarsest_resolution};
 use crate::env::disk::LatencyModel;
 use crate::env::network::Network;
-use crate::faults::id::ADDED;
-use crate::faults::kind::{Fault, kinds};
+use crate::faults::catalog::INDEPENDENT;
+use crate::faults::kind::{Fault, profile_kinds};
 use crate::faults::schedule::{FaultSchedule, Place};
 use crate::make;
 use crate::options::{Options, Profile};
@@ -83,9 +74,9 @@ const STEPS_MAX: u64 = 20_000_000;
 #[derive(Clone, Copy, Debug)]
 pub enum FaultSource<'a> {
     /// Random choice.
-    Chance,
+    Random,
     /// Random choice, recorded as a plan.
-    Noted,
+    Recorded,
     /// A plan.
     Planned(&'a Plan),
 }
@@ -94,12 +85,12 @@ impl<'a> FaultSource<'a> {
     pub(crate) const fn plan(self) -> Option<&'a Plan> {
         match self {
             Self::Planned(plan) => Some(plan),
-            Self::Chance | Self::Noted => None,
+            Self::Random | Self::Recorded => None,
         }
     }
 
     const fn is_recorded(self) -> bool {
-        !matches!(self, Self::Chance)
+        !matches!(self, Self::Random)
     }
 }
 
@@ -139,7 +130,7 @@ impl Simulation {
         checks_enabled: bool,
         log: Log,
     ) -> Self {
-        let seed = Seed::new(options.run.number());
+        let seed = Seed::new(options.run.seed);
         let members = options.members;
         let bootstrap = bootstrap_record(members);
         let limits = WalLimits {
@@ -147,15 +138,11 @@ impl Simulation {
             ready_segments: 1,
             spare_segments: 1,
         };
-        let intensities = options.intensities().clone();
+        let intensities = options.intensities.clone();
         let plan = source.plan();
         let mut faults = match plan {
             None => FaultSchedule::random(intensities),
-            Some(plan) => {
-                let mut faults = FaultSchedule::planned(intensities, occasions(plan));
-                faults.extend_plan(plan.added_faults());
-                faults
-            }
+            Some(plan) => FaultSchedule::planned(intensities, occasions(plan)),
         };
         if source.is_recorded() {
             faults.start_recording();
@@ -173,7 +160,7 @@ impl Simulation {
             let is_slow = options.enables(Fault::SLOW_DISK) && node_index == slow_disk;
             let slowdown =
                 if faults.try_inject(Fault::SLOW_DISK, Place::Node(node_index), 0, is_slow) {
-                    2 + options.intensities().of(Fault::SLOW_DISK) * 38 / 100
+                    2 + options.intensities.of(Fault::SLOW_DISK) * 38 / 100
                 } else {
                     1
                 };
@@ -213,12 +200,12 @@ impl Simulation {
                 checks_enabled,
                 bootstrap.configuration(),
                 ids,
-                coarsest_resolution(options.intensities()),
+                coarsest_resolution(&options.intensities),
                 options.config.clone(),
             ),
             transfers: Transfers::default(),
             watchdog: Watchdog::new(node_count),
-            coverage: CoverageTracker::new(node_count, plan.and_then(|plan| plan.fails_at)),
+            coverage: CoverageTracker::new(node_count),
             heal: None,
             finished: false,
             script: plan.map(Script::new),
@@ -257,16 +244,16 @@ impl Simulation {
         };
         while continues(self) {
             self.step()?;
-            self.coverage.check_failing_marks(&self.checks)?;
+            self.coverage.check_failing_mark(&self.checks)?;
         }
         self.observations.check(&self.ctx.options, &self.checks)
     }
 
     fn run_preludes(&mut self) -> Verdict {
-        let (stats, verdict) = if self.ctx.options.births {
+        let (stats, verdict) = if self.ctx.options.simulates_bootstrap {
             bootstrap::simulate(
                 self.ctx.seed,
-                self.ctx.options.intensities(),
+                &self.ctx.options.intensities,
                 &mut self.coverage.marks,
             )
         } else {
@@ -312,7 +299,7 @@ impl Simulation {
                 fault,
                 count,
                 node_index,
-            } => return self.inject_added(fault, count, node_index),
+            } => return self.inject_independent(fault, count, node_index),
             Scheduled::Evaluate(deferred) => return self.evaluate(*deferred),
             Scheduled::Hint(hint) => return self.deliver_hint(hint),
             Scheduled::ScenarioStep => {
@@ -368,13 +355,13 @@ impl Simulation {
         for client in 0..self.ctx.options.clients {
             self.ctx.queue.push(Time(0), Event::next_operation(client));
         }
-        for kind in kinds() {
+        for kind in profile_kinds() {
             if kind.gap > 0 && self.ctx.faults.is_enabled(kind.fault) {
                 self.injector().schedule_injection(kind.fault, 0);
             }
         }
-        for kind in ADDED.iter().filter(|kind| kind.gap > 0) {
-            self.injector().schedule_added(kind, 0);
+        for kind in INDEPENDENT.iter().filter(|kind| kind.gap > 0) {
+            self.injector().schedule_independent(kind, 0);
         }
         if matches!(
             self.ctx.options.run.profile,
@@ -391,10 +378,10 @@ impl Simulation {
                 self.ctx.queue.push(first.at, Event::next_operation(client));
             }
         }
-        for &(at, fault, count) in &script.strikes {
+        for &(at, fault, count) in &script.injections {
             self.ctx.queue.push(at, Event::inject(fault, count));
         }
-        for &(at, occasion) in &script.added {
+        for &(at, occasion) in &script.independent {
             let node_index = if let Place::Node(node_index) = occasion.place {
                 node_index
             } else {
@@ -422,25 +409,18 @@ impl Simulation {
     }
 
     pub(crate) fn plan(&self) -> Plan {
-        self.plan_with(&self.ctx.options, &self.ctx.faults, self.ctx.now)
-    }
-
-    fn plan_with(&self, options: &Options, faults: &FaultSchedule, now: Time) -> Plan {
         // End after the current step, in which any violation occurred.
-        let after_step = now + Duration::from_nanos(1);
+        let after_step = self.ctx.now + Duration::from_nanos(1);
         let end = self
             .ctx
             .fault_phase_ended
             .map_or(End::Cut(after_step), End::Heal);
-        let recorded = faults
+        let recorded = (self.ctx.faults)
             .recorded()
             .iter()
             .map(|&(at, fault)| PlannedFault { at, fault });
         let operations = self.clients.recorded.clone().unwrap_or_default();
-        let mut plan = Plan::new(options, end, recorded.collect(), operations);
-        plan.added_faults.clone_from(&faults.recorded_added);
-        plan.fails_at = self.coverage.failing_added_mark;
-        plan
+        Plan::new(&self.ctx.options, end, recorded.collect(), operations)
     }
 
     pub(crate) fn record_timeline(&mut self, span: Span) {

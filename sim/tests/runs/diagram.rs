@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 fn report(seed: u64, until: u64) -> (Options, Report) {
     let profile = Profile::Swarm;
-    let options = Options::new(Run { profile, seed });
+    let options = Options::new(Run::new(profile, seed));
     let instrumentation = Instrumentation {
         until: Some(until),
-        scene: Some(Span::default()),
+        timeline: Some(Span::default()),
         ..Instrumentation::default()
     };
     (options.clone(), run_with(options, instrumentation))
@@ -57,7 +57,7 @@ fn a_page_is_self_contained() {
 fn no_value_can_close_the_script_element() {
     let (options, mut report) = report(3, 500);
     let markup = "</script><script>alert(1)</script><!--data-->\u{2028}\"\\";
-    let Timeline::On(recording) = &mut report.scene else {
+    let Timeline::On(recording) = &mut report.timeline else {
         panic!("no timeline was recorded");
     };
     let (index, term) = (Index(1), Term(1));

@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use quorate_sim::env::clock::Time;
-use quorate_sim::faults::kind::{Fault, kinds};
+use quorate_sim::faults::kind::{Fault, profile_kinds};
+use quorate_sim::marks::Mark;
 use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::{End, Plan};
 use quorate_sim::run::{Instrumentation, Report, run_and_record, run_plan};
 use quorate_sim::search::shrink::Shrink;
-use quorate_sim::trace::coverage::Mark;
-use quorate_sim::trace::log::Log;
-use quorate_sim::world::{FaultSource, World};
 use serde_json::{Value, json};
 
 fn record(name: &str) -> (Report, Plan) {
@@ -27,7 +25,7 @@ fn parse_with(plan: &Plan, field: &str, value: Value) -> Result<Plan, String> {
 #[test]
 fn a_plan_round_trips_and_replays_its_run() {
     for profile in Profile::ALL {
-        let run = Run { profile, seed: 5 };
+        let run = Run::new(profile, 5);
         let (report, plan) = run_and_record(Options::new(run), Instrumentation::default());
         assert_eq!(report.failure.map(|failure| failure.violation), None);
         let parsed = Plan::parse(&plan.to_string()).expect("the plan parses");
@@ -47,9 +45,8 @@ fn a_plan_round_trips_and_replays_its_run() {
 
 #[test]
 fn items_removed_from_a_plan_do_not_happen() {
-    let (report, plan) = record("swarm:6");
+    let (report, mut plan) = record("swarm:6");
     assert!(report.counters.total() > 0 && report.operations > 0);
-    let mut plan = parse_with(&plan, "added_faults", json!([])).expect("the plan parses");
     plan.faults.clear();
     plan.operations.truncate(7);
     plan.end = End::Cut(Time(9_000_000_000));
@@ -59,7 +56,7 @@ fn items_removed_from_a_plan_do_not_happen() {
     // Planned operations may be large or read slowly, and bootstrap is simulated separately.
     let (slow_watcher, large_request, disk_rollback) = (Fault::K5, Fault::K8, Fault::P8);
     let exempt = [slow_watcher, large_request, disk_rollback];
-    for kind in kinds().filter(|kind| !exempt.contains(&kind.fault)) {
+    for kind in profile_kinds().filter(|kind| !exempt.contains(&kind.fault)) {
         assert_eq!(replayed.counters.of(kind.fault), 0, "{}", kind.fault);
     }
 }
@@ -73,14 +70,16 @@ fn an_invalid_plan_is_refused() {
         Plan::parse(&plan.to_string()).expect_err("the plan is invalid")
     };
     assert!(parse_with(&plan, "format", json!(0)).is_err());
-    parse_changed(|plan| plan.knobs.members = 0);
-    parse_changed(|plan| plan.knobs.clients = 0);
-    parse_changed(|plan| plan.knobs.segment_bytes = 100);
-    parse_changed(|plan| plan.knobs.patience = Duration::ZERO);
-    parse_changed(|plan| plan.knobs.config.election_timeout = plan.knobs.config.heartbeat_interval);
-    let error = parse_changed(|plan| plan.knobs.config.reads_max = 0);
+    parse_changed(|plan| plan.parameters.members = 0);
+    parse_changed(|plan| plan.parameters.clients = 0);
+    parse_changed(|plan| plan.parameters.segment_bytes = 100);
+    parse_changed(|plan| plan.parameters.client_timeout = Duration::ZERO);
+    parse_changed(|plan| {
+        plan.parameters.config.election_timeout = plan.parameters.config.heartbeat_interval
+    });
+    let error = parse_changed(|plan| plan.parameters.config.reads_max = 0);
     assert_eq!(error, "reads_max is too low");
-    parse_changed(|plan| plan.operations[0].wanted.seat = 9);
+    parse_changed(|plan| plan.operations[0].details.node_index = 9);
     assert!(Plan::parse("").is_err() && Plan::parse("{}").is_err());
 }
 
@@ -108,18 +107,4 @@ fn a_shrunk_plan_is_smaller_and_still_fails() {
 fn a_passing_plan_is_not_shrunk() {
     let (_, plan) = record("tiny:1");
     assert!(Shrink::new(&plan, None, Duration::from_secs(1)).is_none());
-}
-
-#[test]
-fn a_world_that_runs_in_two_parts_matches_a_plain_run() {
-    let options = Options::new("whole:1".parse().expect("the name is valid"));
-    let (report, plan) = run_and_record(options.clone(), Instrumentation::default());
-    let mut world = World::new(options, FaultSource::Noted, true, Log::Off);
-    assert_eq!(world.run(Some(500)), Ok(()));
-    assert!(world.trace.steps() >= 500);
-    assert_eq!(world.run(None), Ok(()));
-    assert_eq!(world.trace.hash(), report.hash);
-    assert_eq!(world.issued, report.operations);
-    assert_eq!(world.fates.counters, report.counters);
-    assert!(world.plan() == plan);
 }

@@ -8,11 +8,12 @@ use std::process::Command;
 use quorate_sim::check::determinism;
 use quorate_sim::check::expiry::ttl;
 use quorate_sim::faults::kind::Fault;
+use quorate_sim::marks::Reach;
 use quorate_sim::options::{Options, Profile, Run};
 use quorate_sim::plan::Plan;
 use quorate_sim::run::{Instrumentation, Report, run, run_and_record, run_plan, run_with};
 use quorate_sim::search::sweep::default_run;
-use quorate_sim::trace::coverage::{Marks, Reach};
+use quorate_sim::trace::coverage::Marks;
 use quorate_sim::trace::timeline::Span;
 
 use crate::support::{check_passed, check_run, for_each_run};
@@ -53,7 +54,7 @@ fn marks_of(runs: &[Run], check: fn(Run) -> Result<Report, String>) -> Marks {
 
 fn swarm(seeds: std::ops::Range<u64>) -> Vec<Run> {
     let profile = Profile::Swarm;
-    seeds.map(|seed| Run { profile, seed }).collect()
+    seeds.map(|seed| Run::new(profile, seed)).collect()
 }
 
 /// The default mix of profiles, with and without membership changes and v3 clients.
@@ -76,7 +77,7 @@ fn every_profile_passes() {
         .into_iter()
         .filter(|&profile| profile != Profile::Swarm);
     let runs: Vec<Run> = focused_profiles
-        .flat_map(|profile| (0..3).map(move |seed| Run { profile, seed }))
+        .flat_map(|profile| (0..3).map(move |seed| Run::new(profile, seed)))
         .collect();
     for_each_run(&runs, |name| check_run(name).map(drop));
 }
@@ -86,7 +87,7 @@ fn every_profile_passes() {
 #[ignore = "slow; the `profiles` gate runs it"]
 fn beyond_the_fault_model_a_cluster_stops_instead_of_returning_wrong_data() {
     let profile = Profile::Beyond;
-    let runs: Vec<Run> = (1..=60).map(|seed| Run { profile, seed }).collect();
+    let runs: Vec<Run> = (1..=60).map(|seed| Run::new(profile, seed)).collect();
     let marks = marks_of(&runs, check_run);
     assert_eq!(marks.missing(Reach::Beyond), [] as [&str; 0]);
 }
@@ -105,7 +106,9 @@ fn churn_passes_and_replays_from_its_plan_with_checks_off() {
 fn mixed_v2_and_v3_runs_pass_and_reach_every_v3_mark() {
     let runs: Vec<Run> = (0..75).map(|seed| default_run(seed).with_v3()).collect();
     assert_eq!(runs[3].to_string(), "v3-churn:3");
-    assert_eq!(marks_of(&runs, check_replay).missing_v3(), [] as [&str; 0]);
+    let mut missing = marks_of(&runs, check_replay).missing(Reach::Due);
+    missing.retain(|name| name.starts_with("v3-"));
+    assert_eq!(missing, [] as [&str; 0]);
 }
 
 /// Checks that `program`, a simulator, gives `name` the same trace hash as this process does.
@@ -146,13 +149,13 @@ fn another_process_gives_the_same_trace() {
 fn checking_and_recording_do_not_change_the_trace() {
     for_each_run(&swarm(200..206), |name| {
         let plain = run(name, Instrumentation::default()).hash;
-        let hash_with = |checks, lines, scene| {
+        let hash_with = |checks, lines, timeline| {
             run(
                 name,
                 Instrumentation {
                     checks,
                     lines,
-                    scene,
+                    timeline,
                     ..Instrumentation::default()
                 },
             )
@@ -174,8 +177,8 @@ fn wall_clock_jumps_do_not_change_the_log() {
     for_each_run(&swarm(300..306), |name| {
         let ledger = |intensity| {
             let mut options = Options::new(name);
-            options.dials.set(Fault::C1, intensity);
-            options.dials.set(Fault::C2, intensity);
+            options.intensities.set(Fault::C1, intensity);
+            options.intensities.set(Fault::C2, intensity);
             let report = run_with(options.clone(), Instrumentation::default());
             check_passed(&report, |instrumentation| {
                 run_with(options, instrumentation)

@@ -117,6 +117,3 @@ pub fn check(
     }
     Ok(())
 }
-
-#[doc(hidden)]
-pub use self::{ClientResponse as Said, PartitionCounts as Tally, check as judge};

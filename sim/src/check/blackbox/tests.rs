@@ -666,8 +666,8 @@ fn random_history(draw: &mut Draw) -> TestHistory {
     let mut responses: Vec<ClientResponse> = Vec::new();
     let loss_percent = *draw.pick(&[10, 40, 70]);
     for number in 0..draw.between(3, 7) {
-        let last_path = draw.place(PATHS.len());
-        let path = PATHS[draw.place(1 + last_path)];
+        let last_path = draw.index(PATHS.len());
+        let path = PATHS[draw.index(1 + last_path)];
         let is_read = draw.percent(30);
         let operation = random_write(draw, &fixture, path, number);
         let invocation = if is_read {
@@ -688,7 +688,7 @@ fn random_history(draw: &mut Draw) -> TestHistory {
         }
         responses.extend(response.clone());
         if draw.percent(20) && !responses.is_empty() {
-            response = Some(responses[draw.place(responses.len())].clone());
+            response = Some(responses[draw.index(responses.len())].clone());
         }
         response = response.filter(|_| !draw.percent(if is_read { 0 } else { loss_percent }));
         let from = time - draw.below(9);

@@ -213,9 +213,6 @@ fn events_match_the_model(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     Events::check_no_later_event(node_index, v2_index.0, store.event(v2_index.next()))
 }
 
-#[doc(hidden)]
-pub use self::check_subtree_removed as gone_with;
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

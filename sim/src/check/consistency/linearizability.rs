@@ -467,9 +467,6 @@ fn commands_were_requested(checks: &mut Checks, commit: &Commit) -> Verdict {
     Ok(())
 }
 
-#[doc(hidden)]
-pub use self::{ClientHistory as Witness, Invocation as Asked};
-
 #[cfg(test)]
 mod tests {
     use quorate_core::store::{Action, Audience, Event, NodeState, Path, Tree, When};

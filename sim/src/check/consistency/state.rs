@@ -497,9 +497,6 @@ fn tables_match_the_model(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     States::check_subtree(node_index, at, tree.as_ref(), &root, &checks.model)
 }
 
-#[doc(hidden)]
-pub use self::{RetainedHistory as Kept, StoreSummary as Shown};
-
 #[cfg(test)]
 mod tests {
     use quorate_core::raft::Payload;

@@ -495,9 +495,6 @@ fn history_is_requested(_: &mut Checks, idle: &Idle<'_>) -> Verdict {
     )
 }
 
-#[doc(hidden)]
-pub use self::{check_history_lost as lost, check_history_requested as gets_on};
-
 #[cfg(test)]
 mod tests {
     use quorate_core::ClusterTime;

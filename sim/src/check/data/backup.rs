@@ -14,7 +14,7 @@ use super::restored::start_restored;
 use crate::check::model::Found;
 use crate::check::{Checks, Verdict, Violation, ensure};
 use crate::make;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 /// The documented minimum by which a forced recovery raises the v2 index and the v3 revision.
 const SKIP_MIN: u64 = 1_000_000_000;
@@ -38,7 +38,7 @@ impl Checks {
         })?;
         self.model
             .marks
-            .add_if(store.key_count() > 0, CoverageMark::Restored);
+            .add_if(store.key_count() > 0, Mark::Restored);
         moving::check(node_index, &store, &self.config)?;
         check_first_write(node_index, store, self)
     }
@@ -93,7 +93,7 @@ impl Checks {
         let mut copy = store.clone();
         copy.finish_backlog();
         let (expected, may_refuse) = (copy.redacted_hash(), copy.lost_slice().is_some());
-        let restored = copy.try_encode_redacted().map(Store::load);
+        let restored = copy.encode_redacted().map(Store::load);
         let restored = restored.map(|it| it.map(|store| store.redacted_hash()));
         let is_right = restored == Ok(Ok(expected)) || restored.is_err() && may_refuse;
         ensure(is_right, "O1", &[node_index], || {
@@ -137,9 +137,7 @@ impl Checks {
                  {new_revision}; expected a skip of {SKIP_MIN} and no history"
             )
         })?;
-        self.model
-            .marks
-            .add_if(at > checkpoint, CoverageMark::Recovered);
+        self.model.marks.add_if(at > checkpoint, Mark::Recovered);
         self.check_v2_keys("O3", node_index, &store, at, clock)
     }
 

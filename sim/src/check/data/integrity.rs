@@ -29,12 +29,6 @@ pub fn check_unknown_peer_ignored(
     })
 }
 
-#[doc(hidden)]
-pub use self::{
-    check_corrupt_message as message, check_snapshot as snapshot,
-    check_unknown_peer_ignored as stranger,
-};
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

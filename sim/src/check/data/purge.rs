@@ -11,7 +11,7 @@ use quorate_core::{Index, Replica};
 use crate::check::hooks::rule::{Apply, Rules};
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::tables::Tables;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 pub(in crate::check) const RULES: Rules = Rules {
     apply: &[purged_revisions_are_gone],
@@ -83,7 +83,7 @@ impl Checks {
         if !self.enabled {
             return Ok(());
         }
-        self.model.marks.add(CoverageMark::Purged);
+        self.model.marks.add(Mark::Purged);
         let require_gone = |is_gone: bool, remnant: String| {
             ensure(is_gone, "A8", &[node_index], || {
                 format!("n{node_index} finishes the purge at {index}, but keeps {remnant}")

@@ -19,7 +19,7 @@ use crate::check::hooks::rule::Step;
 use crate::check::raft::membership::is_quorum;
 use crate::check::{Checks, Verdict, Violation, ensure};
 use crate::env::clock::Time;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 /// A new cluster activates its format by this index, before its members have responded.
 const BOOTSTRAP_INDEX: Index = Index(3);
@@ -318,7 +318,7 @@ impl Checks {
         let is_justified = match (error, old.after(change)) {
             _ if !raft.is_leader() => false,
             (MembershipError::QuorumAtRisk { unavailable }, next) => {
-                self.model.marks.add(CoverageMark::QuorumAtRisk);
+                self.model.marks.add(Mark::QuorumAtRisk);
                 let loses_quorum =
                     |it: &Members| !is_quorum(&it.configuration, |id| !unavailable.contains(&id));
                 unavailable

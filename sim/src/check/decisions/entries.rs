@@ -13,7 +13,7 @@ use super::refusals::is_new_data;
 use crate::check::hooks::rule::Step;
 use crate::check::v3::request::call_in;
 use crate::check::{Checks, Verdict, ensure};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct EntryContext {
@@ -89,7 +89,7 @@ impl Checks {
             && command.admitted.is_none()
         {
             let highest = context.compaction_limit(member.now(), replica);
-            self.model.marks.add(CoverageMark::AutoCompacted);
+            self.model.marks.add(Mark::AutoCompacted);
             let is_allowed = highest.is_some_and(|highest| revision <= highest);
             return ensure(is_allowed, "G6", &[node_index], || {
                 format!("n{node_index} compacts to {revision}; its policy allows {highest:?}")

@@ -12,7 +12,7 @@ use quorate_core::{Index, Instant, NodeId, Replica, Term};
 
 use crate::check::hooks::rule::Step;
 use crate::check::{Checks, Verdict, ensure};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Priorities {
@@ -160,7 +160,7 @@ impl Checks {
         )?;
         if transfers {
             state.transfers = (state.transfers.0 + 1, now);
-            self.model.marks.add(CoverageMark::PriorityTransfer);
+            self.model.marks.add(Mark::PriorityTransfer);
         }
         Ok(())
     }
@@ -182,7 +182,7 @@ impl Checks {
             0 => state.was_unhealthy,
             _ => state.was_healthy && (priority == own || own == 0),
         };
-        (self.model.marks).add_if(priority == 0, CoverageMark::PriorityWithheld);
+        (self.model.marks).add_if(priority == 0, Mark::PriorityWithheld);
         ensure(is_true, "V14", &[node_index], || {
             format!("n{node_index} announces the priority {priority}: {state:?}")
         })

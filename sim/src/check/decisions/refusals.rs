@@ -19,7 +19,7 @@ use crate::check::session::lease_checked;
 use crate::check::v3::request::{Access, adds_data, call_in, keepalives_in};
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::Time;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 /// An upper bound on the size of a batch of keepalives.
 const KEEPALIVES_BYTES: usize = 1024;
@@ -233,7 +233,7 @@ impl Checks {
             };
         self.model.marks.add_if(
             kind == Kind::NewData && replica.raft().is_leader() && is_throttled,
-            CoverageMark::LeaderThrottled,
+            Mark::LeaderThrottled,
         );
         let justifications = Justifications {
             overloaded,

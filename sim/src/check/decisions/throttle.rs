@@ -8,7 +8,7 @@ use quorate_core::{Index, Policy, Replica, Write};
 
 use crate::check::limits::memory::Sizes;
 use crate::check::{Checks, Verdict, ensure};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 /// No simulated run writes this much, so a limit at or above it is never reached.
 const REACHABLE_BYTES: usize = 64 << 20;
@@ -90,10 +90,9 @@ impl Checks {
             return Ok(());
         }
         let (throttle, is_empty) = (&record.decisions.throttle, write.entries.is_empty());
-        self.model.marks.add_if(
-            throttle.was_required && !is_empty,
-            CoverageMark::FollowerThrottled,
-        );
+        self.model
+            .marks
+            .add_if(throttle.was_required && !is_empty, Mark::FollowerThrottled);
         let is_allowed = is_empty || !throttle.is_in_force(replica, sizes);
         ensure(is_allowed, "G8", &[node_index], || {
             format!("n{node_index} writes {write} although its checkpoint is too far behind")

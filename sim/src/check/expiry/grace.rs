@@ -19,7 +19,7 @@ use crate::check::ledger::Committed;
 use crate::check::model::Lease;
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::Time;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 pub(in crate::check) const RULES: Rules = Rules {
     step: &[track_member, nothing_expires_during_an_outage],
@@ -321,7 +321,7 @@ fn grace_periods_are_kept(checks: &mut Checks, commit: &Commit) -> Verdict {
             })?;
         }
     }
-    (checks.model.marks).add_if(is_long_grace, CoverageMark::LongGrace);
+    (checks.model.marks).add_if(is_long_grace, Mark::LongGrace);
     Ok(())
 }
 

@@ -20,9 +20,6 @@ use crate::check::model::{Found, Lease, Model};
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::{RATE_ERROR_PPM, Time};
 
-#[doc(hidden)]
-pub use crate::check::compat::reported::Reported;
-
 pub(in crate::check) const RULES: Rules = Rules {
     step: &[snapshots_set_the_clock],
     commit: &[
@@ -578,15 +575,6 @@ fn deadlines_outlive_restarts(checks: &mut Checks, apply: &Apply<'_>) -> Verdict
     }
     Ok(())
 }
-
-#[doc(hidden)]
-pub use self::{
-    HealthyPeriod as Working, ResponseTimes as Answers, check_clock_rate as runs,
-    check_deadlines_kept as kept, check_expiry_batching as together,
-    check_expiry_under_churn as churned, check_not_early as expired, check_not_overdue as overdue,
-    check_renewal as renewed, check_resumed_clock as anchored, check_time_recorded as keeps_time,
-    check_timestamps as stamps, check_wall_clock_independent as immune,
-};
 
 #[cfg(test)]
 mod tests {

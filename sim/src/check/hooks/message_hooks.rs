@@ -17,7 +17,7 @@ use crate::check::raft::election::{self, Election, ObservedState};
 use crate::check::v3::request::call_in;
 use crate::check::{Checks, Verdict};
 use crate::env::clock::Time;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 impl Checks {
     /// Records a peer message before the replica handles it.
@@ -268,9 +268,7 @@ impl Checks {
         }
         let change = self.model.change_at(event.id.index().0);
         let is_from_v3 = change.is_some_and(|it| self.model.v3_response(it.by).is_some());
-        self.model
-            .marks
-            .add_if(is_from_v3, CoverageMark::SeenByV2Watch);
+        self.model.marks.add_if(is_from_v3, Mark::SeenByV2Watch);
         let original = self.events.get(event.id.index().0);
         self.streams.on_event(watch, event, original, &self.model)
     }

@@ -13,7 +13,7 @@ use crate::check::limits::memory::Sizes;
 use crate::check::raft::log::LogIndexes;
 use crate::check::{Checks, Verdict};
 use crate::env::clock::Time;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 const AUDIT_INTERVAL: u64 = 64;
 
@@ -97,7 +97,7 @@ impl Checks {
         self.durability
             .check_commit_with(node_index, last, term, &is_quorum)?;
         let is_follower = term.is_some() && !raft.is_leader();
-        (self.model.marks).add_if(is_follower, CoverageMark::FollowerCommitted);
+        (self.model.marks).add_if(is_follower, Mark::FollowerCommitted);
         for index in (previously_committed.0 + 1..=last.index.0).map(Index) {
             let entry = self.ledger.get(index).expect("the ledger has no gaps");
             let is_renewal = matches!(entry.payload, Payload::Renew { .. });

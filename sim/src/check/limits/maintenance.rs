@@ -269,9 +269,6 @@ fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
     )
 }
 
-#[doc(hidden)]
-pub use self::check_closed_slice as closes;
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

@@ -297,14 +297,6 @@ fn saved_history_leaves_memory(checks: &mut Checks, idle: &Idle<'_>) -> Verdict 
     check_history_cache(idle.node_index, cached_bytes, limit)
 }
 
-#[doc(hidden)]
-pub use self::{
-    check_busy_refusal as refused, check_busy_write as took_in, check_forward_queue as takes_on,
-    check_full_disk_append as takes_in, check_history_cache as hot, check_limits as within,
-    check_no_leaked_watches as watches, check_pending_requests as waiting,
-    check_response_cache as answers, check_slice_reads as slices,
-};
-
 #[cfg(test)]
 mod tests {
     use quorate_core::store::Operation;

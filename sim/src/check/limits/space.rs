@@ -284,13 +284,6 @@ fn received_snapshots_are_bounded(checks: &mut Checks, idle: &Idle<'_>) -> Verdi
     check_snapshot_count(idle.node_index, idle.received_snapshots)
 }
 
-#[doc(hidden)]
-pub use self::{
-    WalUsage as Written, check_files as disk, check_log_retention as retained,
-    check_log_size as counted, check_no_snapshot_transfers as sent_all,
-    check_snapshot_count as snapshots, check_trim as forgotten, write_bytes_max as weight,
-};
-
 #[cfg(test)]
 mod tests {
     use quorate_core::LogId;

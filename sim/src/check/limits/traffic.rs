@@ -10,7 +10,7 @@ use quorate_core::{Config, Index, LogId, NodeId, Term, Thresholds};
 use crate::check::hooks::rule::{Rules, Sent};
 use crate::check::{Checks, Verdict, Violation, ensure};
 use crate::env::clock::{RATE_ERROR_PPM, Time};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 pub(in crate::check) const RULES: Rules = Rules {
     send: &[appends_stay_within_their_window],
@@ -233,17 +233,11 @@ fn appends_stay_within_their_window(checks: &mut Checks, sent: &Sent<'_>) -> Ver
         let batches =
             (checks.windows).on_pipelined_append(link, entries, &checks.config, limits)?;
         if batches > UNPIPELINED_BATCHES_MAX {
-            checks.model.marks.add(CoverageMark::AppendsPipelined);
+            checks.model.marks.add(Mark::AppendsPipelined);
         }
     }
     Ok(())
 }
-
-#[doc(hidden)]
-pub use self::{
-    AppendWindows as Windows, IdleBaseline as Quiet, SnapshotRequests as Orders,
-    check_encoded_size as weighs, check_idle_traffic as quiet,
-};
 
 #[cfg(test)]
 mod tests {

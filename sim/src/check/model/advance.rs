@@ -5,7 +5,7 @@ use quorate_core::store::{Action, Path, Publish};
 use quorate_core::{Index, NodeId};
 
 use super::{Model, Node};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 impl Model {
     /// The log stores such a request as the attributes of member 0, named `advance-index N`.
@@ -19,7 +19,7 @@ impl Model {
         if to <= self.revision() {
             return;
         }
-        self.marks.add(CoverageMark::IndexAdvanced);
+        self.marks.add(Mark::IndexAdvanced);
         // The v3 history is cleared too, and starts again at the next revision.
         if self.v3.revision > 0 {
             self.v3.restart(self.current_entry(), self.v3.revision + 1);

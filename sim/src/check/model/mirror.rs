@@ -3,7 +3,7 @@
 use quorate_core::store::{Action, Path, Value};
 
 use super::{Lease, Model, Node};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 impl Model {
     pub(super) fn mirror_put_to_v3(&mut self, path: &Path, is_refresh: bool) {
@@ -22,7 +22,7 @@ impl Model {
         match self.node(path).and_then(|node| node.value.clone()) {
             // A v2 write detaches the key from its lease, so then even a refresh is a v3 put.
             Some(value) if is_leased || !is_refresh => {
-                self.marks.add_if(is_leased, CoverageMark::DetachedByV2);
+                self.marks.add_if(is_leased, Mark::DetachedByV2);
                 self.v3.put(key, value, 0);
             }
             // A directory replaces any v3 key at its path, unless it shadows that key.
@@ -41,7 +41,7 @@ impl Model {
         // deleted, and a transient directory `/a` then shadows that key.
         for parent in path.ancestors() {
             if let Some(node) = self.node(&parent).filter(|it| it.value.is_some()).cloned() {
-                self.marks.add(CoverageMark::Shadowed);
+                self.marks.add(Mark::Shadowed);
                 self.write(&parent, None);
                 self.shadowed.insert(parent.clone(), node.clone());
                 self.record_removal(Action::Delete, true, &parent, node);
@@ -103,7 +103,7 @@ impl Model {
     pub(super) fn after_removal(&mut self, path: &Path) {
         self.transient.remove(path);
         if let Some(mut node) = self.shadowed.remove(path) {
-            self.marks.add(CoverageMark::Revealed);
+            self.marks.add(Mark::Revealed);
             node.modified = self.revision() + 1;
             self.write(path, Some(node.clone()));
             self.record_change(Action::Set, true, path, node, None);

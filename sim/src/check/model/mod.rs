@@ -475,9 +475,6 @@ pub(crate) fn relative_path<'a>(path: &'a Path, ancestor: &Path) -> Option<&'a [
     (!rest.is_empty()).then_some(rest)
 }
 
-#[doc(hidden)]
-pub use self::{CommandResult as Answer, OperationCounts as Tally};
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

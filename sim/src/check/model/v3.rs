@@ -9,7 +9,7 @@ use quorate_core::store::v3::{
 use quorate_core::{ClusterTime, Index};
 
 use super::{Lease, Model};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 /// The v2 indexes that a new cluster uses up without writing a key.
 const RESERVED_V2_INDEXES: u64 = 2;
@@ -37,8 +37,7 @@ impl Model {
             })
         });
         let keys: Vec<_> = keys.collect();
-        self.marks
-            .add_if(keys.len() > 2, CoverageMark::ActivatedWithKeys);
+        self.marks.add_if(keys.len() > 2, Mark::ActivatedWithKeys);
         // A new cluster starts at revision 1, as in etcd, although its v2 index may be above 0.
         let v2_index = self.revision();
         let is_new = keys.is_empty() && v2_index <= RESERVED_V2_INDEXES;
@@ -94,8 +93,7 @@ impl Model {
                 Ok(Reply::Done)
             }
             Request::Renew(ref ids) => {
-                self.marks
-                    .add_if(ids.len() > 1, CoverageMark::KeepalivesBatched);
+                self.marks.add_if(ids.len() > 1, Mark::KeepalivesBatched);
                 let needs_write = true;
                 let renew = |&id| {
                     if self.may_use_lease(last_applied, call.user.as_deref(), needs_write, id) {
@@ -118,7 +116,7 @@ impl Model {
                 let skipped_revision = self.v3.revision + 1;
                 let new_revision = skipped_revision.max(revision) + 1;
                 self.v3.restart(self.current_entry(), new_revision);
-                self.marks.add_if(!kvs.is_empty(), CoverageMark::Imported);
+                self.marks.add_if(!kvs.is_empty(), Mark::Imported);
                 for kv in kvs {
                     self.v3.insert(kv.clone());
                     let keeps_v2_ttl = false;
@@ -153,7 +151,7 @@ impl Model {
                         (compare.relation, &compare.target)
                     && put.key == compare.keys.key
                 {
-                    self.marks.swap(old, succeeded, CoverageMark::SwapWonByV3);
+                    self.marks.swap(old, succeeded, Mark::SwapWonByV3);
                 }
                 OpResult::Txn {
                     succeeded,
@@ -186,10 +184,8 @@ impl Model {
         let Some(lease) = self.v3.lease(self.current_entry(), id) else {
             return 0;
         };
-        self.marks.add_if(
-            lease.deadline < self.clock,
-            CoverageMark::OverdueLeaseRenewed,
-        );
+        self.marks
+            .add_if(lease.deadline < self.clock, Mark::OverdueLeaseRenewed);
         self.start_lease(id, lease.granted, self.current_entry());
         lease.granted.as_secs().cast_signed()
     }
@@ -240,7 +236,7 @@ impl Model {
         let (entry, keys) = (self.current_entry(), self.v3.attached(self.v3.revision, id));
         self.marks.add_if(
             action == Action::Expire && keys.len() > 1,
-            CoverageMark::SharedLeaseExpired,
+            Mark::SharedLeaseExpired,
         );
         for key in keys {
             self.delete_key(&key, action);

@@ -11,7 +11,7 @@ use quorate_core::{ClusterTime, Index};
 use super::requests::{CachedResponse, Lookup};
 use super::{Change, CommandResult, Lease, Model, Node, Versions, weight};
 use crate::check::to_usize;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 impl Model {
     pub(super) fn apply_command(&mut self, command: &Command) -> CommandResult {
@@ -152,7 +152,7 @@ impl Model {
                 let compared = check_compare(compare, old.as_ref().expect("the key exists"));
                 if let Some(expected) = &compare.value {
                     self.marks
-                        .swap(expected, compared.is_ok(), CoverageMark::SwapWonByV2);
+                        .swap(expected, compared.is_ok(), Mark::SwapWonByV2);
                 }
                 compared?;
                 Action::CompareAndSwap

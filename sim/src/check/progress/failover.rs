@@ -12,7 +12,7 @@ use quorate_core::{Config, Duration, Instant, NodeId, Replica, Term};
 
 use crate::check::hooks::rule::{Idle, Rules, Sent};
 use crate::check::{Checks, Verdict, ensure};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 pub(in crate::check) const RULES: Rules = Rules {
     send: &[track_pre_votes],
@@ -158,7 +158,7 @@ fn hints_are_followed(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
             waited >= wait_min || has_timed_out,
             "gives its leader up too early",
         )?;
-        (checks.model.marks).add_if(!has_timed_out, CoverageMark::LeaderGivenUp);
+        (checks.model.marks).add_if(!has_timed_out, Mark::LeaderGivenUp);
         // After an ordinary timeout, the member need not hurry.
         suspicion.is_doubtful = has_timed_out;
         suspicion.campaign = Some(Campaign {

@@ -272,9 +272,6 @@ fn pending_writes_are_forwarded(checks: &mut Checks, idle: &Idle<'_>) -> Verdict
         .check_forwarding_started(idle.now, idle.node_index, term, timeout)
 }
 
-#[doc(hidden)]
-pub use self::{MEMBER_SESSION_MIN as DRAWN, member_request_id as drawn};
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

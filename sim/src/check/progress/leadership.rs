@@ -12,7 +12,7 @@ use crate::env::clock::Time;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderTenure {
     /// The leader's node index: its position among the simulated nodes.
-    pub seat: usize,
+    pub node_index: usize,
     /// The term in which it leads.
     pub term: Term,
     /// Since when it has been leading without being paused.
@@ -32,10 +32,10 @@ pub fn check_quorum_contact(
     let quorum_contact = newest[last_contact.len() / 2];
     let since = tenure.since.max(quorum_contact);
     let may_lead = now.since(since) <= timeout * 2;
-    ensure(may_lead, "V8", &[tenure.seat], || {
+    ensure(may_lead, "V8", &[tenure.node_index], || {
         format!(
             "n{} still leads term {} at {now} without quorum contact since {quorum_contact}",
-            tenure.seat, tenure.term
+            tenure.node_index, tenure.term
         )
     })
 }
@@ -54,10 +54,10 @@ pub fn check_stalled_leader(
     };
     let since = stalled_at.max(tenure.since).max(faults_until);
     let may_lead = now.since(since) <= timeout * 3;
-    ensure(may_lead, "V8", &[tenure.seat], || {
+    ensure(may_lead, "V8", &[tenure.node_index], || {
         format!(
             "n{} still leads term {} at {now} with its disk stalled or full since {stalled_at}",
-            tenure.seat, tenure.term
+            tenure.node_index, tenure.term
         )
     })
 }
@@ -93,12 +93,6 @@ pub fn check_fresh(node_index: usize, age: Option<Duration>, timeout: Duration) 
     })
 }
 
-#[doc(hidden)]
-pub use self::{
-    LeaderTenure as Lead, check_contact_monotonic as remembers, check_fresh as fresh,
-    check_quorum_contact as deposed, check_staleness as aged, check_stalled_leader as stalled,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,7 +102,7 @@ mod tests {
 
     const fn tenure(since: u64) -> LeaderTenure {
         LeaderTenure {
-            seat: 0,
+            node_index: 0,
             term: Term(3),
             since: Time(since),
         }

@@ -390,20 +390,6 @@ fn no_request_is_stuck(_: &mut Checks, idle: &Idle<'_>) -> Verdict {
     )
 }
 
-#[doc(hidden)]
-pub use self::{
-    Outsider as Apart, check_awaited_entry as can_come, check_cancel_answered as told_at_once,
-    check_clean_shutdown as leaves, check_converged as converged, check_elected as elected,
-    check_full_disk_failover as copes, check_idle_latency as prompt, check_leader_stable as steady,
-    check_leadership_transferred as succeeded, check_local_read as read_here,
-    check_log_frozen as rests, check_no_pending_request as answered,
-    check_no_pending_writes as gave_up, check_outsider_terms as stays_apart,
-    check_repair_ended as whole, check_repaired as repaired, check_served as served,
-    check_shutdown_time as stopped, check_still_has_leader as still_led,
-    check_successor_known as leaves_behind, check_transfer_progress as handed_over,
-    check_watches_caught_up as told,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -401,12 +401,6 @@ fn acknowledgements_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict
         .check_acknowledgement(node_index, through, id.or(ledger_id))
 }
 
-#[doc(hidden)]
-pub use self::{
-    check_all_synced as all_synced, check_power_loss as survives,
-    check_unreadable_tail as misses_its_end, counts_towards_quorum as vouches,
-};
-
 #[cfg(test)]
 mod tests {
     use quorate_core::ClusterTime;

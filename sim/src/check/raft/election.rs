@@ -328,9 +328,6 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     election.on_term_sent(node_index, term, durable.term)
 }
 
-#[doc(hidden)]
-pub use self::{ObservedState as Untouched, term_to_adopt as told};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -444,9 +444,6 @@ fn leaders_are_complete(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     }
 }
 
-#[doc(hidden)]
-pub use self::{LogIndexes as Marks, check_configuration as in_force};
-
 #[cfg(test)]
 mod tests {
     use quorate_core::raft::Payload;

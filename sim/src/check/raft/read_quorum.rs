@@ -14,7 +14,7 @@ use quorate_core::{Index, NodeId, Replica, RequestId, Term};
 use crate::check::hooks::rule::{Rules, Sent, Step};
 use crate::check::raft::membership::is_quorum;
 use crate::check::{Checks, Verdict, ensure};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 pub(in crate::check) const RULES: Rules = Rules {
     step: &[count_confirmations],
@@ -169,7 +169,7 @@ fn count_confirmations(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         let rounds = member.terms.entry(term).or_default();
         let confirmed = rounds.confirmed(raft.configuration(), raft.id(), now);
         let is_joint = confirmed > member.confirmed && raft.configuration().is_joint();
-        (checks.model.marks).add_if(is_joint, CoverageMark::JointRead);
+        (checks.model.marks).add_if(is_joint, Mark::JointRead);
         member.confirmed = member.confirmed.max(confirmed);
     }
     Ok(())

@@ -14,7 +14,7 @@ use quorate_core::store::{HistoryLost, Store};
 use self::watch::Watches;
 use super::hooks::rule::{Apply, Idle, Rules, Step};
 use super::{Checks, Verdict, ensure};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 pub(super) const RULES: Rules = Rules {
     step: &[track_member],
@@ -75,7 +75,7 @@ fn track_member(checks: &mut Checks, step: &Step<'_>) -> Verdict {
     checks
         .model
         .marks
-        .add_if(store.is_mid_entry(), CoverageMark::PartlyApplied);
+        .add_if(store.is_mid_entry(), Mark::PartlyApplied);
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use quorate_core::{ClusterTime, Index};
 use super::request::{Access, call_in, reads_below};
 use crate::check::model::{V3Response, returns_keys};
 use crate::check::{Checks, Verdict, ensure};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 impl Checks {
     pub(crate) fn check_v3_response(
@@ -65,15 +65,15 @@ impl Checks {
         });
 
         let marks = &mut self.model.marks;
-        marks.add_if(revision == 0, CoverageMark::NotCapable);
-        marks.add_if(is_retry && reply.is_ok(), CoverageMark::Replayed);
+        marks.add_if(revision == 0, Mark::NotCapable);
+        marks.add_if(is_retry && reply.is_ok(), Mark::Replayed);
         marks.add_if(
             is_write && member.is_disk_full && reply.is_ok(),
-            CoverageMark::WriteOnFullDisk,
+            Mark::WriteOnFullDisk,
         );
         marks.add_if(
             !is_write && *reply == Err(Error::Compacted),
-            CoverageMark::ReadCompacted,
+            Mark::ReadCompacted,
         );
         ensure(is_expected, "A1", &[node_index], || {
             format!("{request:?} at index {at} returned {response:?}; expected {expected:?}")

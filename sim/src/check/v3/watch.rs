@@ -11,7 +11,7 @@ use quorate_core::{EndReason, Replica, WatchId};
 use crate::check::limits::queues;
 use crate::check::model::{KeyEvent, Mvcc};
 use crate::check::{Checks, Verdict, ensure};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::check) struct Watches {
@@ -294,17 +294,17 @@ impl Checks {
                     .get(stream)
                     .is_some_and(|&at| batch.revision() <= at);
                 let marks = &mut model.marks;
-                marks.add_if(has_multi_key_revision, CoverageMark::LargeRevision);
-                marks.add_if(is_from_v2, CoverageMark::WatchSeesV2);
-                marks.add_if(delays_progress, CoverageMark::ProgressDelayed);
-                marks.add_if(cursor.crossed_snapshot, CoverageMark::WatchAcrossSnapshot);
+                marks.add_if(has_multi_key_revision, Mark::LargeRevision);
+                marks.add_if(is_from_v2, Mark::WatchSeesV2);
+                marks.add_if(delays_progress, Mark::ProgressDelayed);
+                marks.add_if(cursor.crossed_snapshot, Mark::V3WatchAcrossSnapshot);
                 return cursor.deliver(node_index, &events, batch.revision(), &model.v3);
             }
             WatchUpdate::Progress { revision } => {
                 return cursor.report_progress(node_index, revision, &model.v3);
             }
             WatchUpdate::Compacted { compact_revision } => {
-                model.marks.add(CoverageMark::WatchCompacted);
+                model.marks.add(Mark::WatchCompacted);
                 // The watch must really need a revision that the member no longer has.
                 let needed = cursor.next.max(cursor.checked + 1);
                 cursor.is_created && needed < compact_revision && compact_revision <= member.floor

@@ -2,7 +2,7 @@
 //!
 //! The page embeds the run as JSON, together with the scripts in this directory that draw it. Each
 //! item is an array of numbers, in the order in which `things.js` decodes them. An enum is
-//! the position of its variant, which cannot change because the enums are released.
+//! the position of its variant, so the scripts must change with the enums.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +58,7 @@ pub fn page(options: &Options, report: &Report, replay: &str) -> String {
 fn data(options: &Options, report: &Report, replay: &str) -> String {
     let mut json = JsonWriter::default();
     let empty = Recording::default();
-    let recording = match &report.scene {
+    let recording = match &report.timeline {
         Timeline::Off => &empty,
         Timeline::On(recording) => recording,
     };
@@ -220,7 +220,7 @@ fn message_json(strings: &mut StringTable, message: &Message) -> Value {
 fn role_json(strings: &mut StringTable, change: &Change<Standing>) -> Value {
     let state = &change.now;
     json!([
-        change.seat,
+        change.node_index,
         micros(change.at),
         change.step,
         state.part as u8,
@@ -234,7 +234,7 @@ fn role_json(strings: &mut StringTable, change: &Change<Standing>) -> Value {
 fn log_indexes_json(strings: &mut StringTable, change: &Change<Progress>) -> Value {
     let state = &change.now;
     json!([
-        change.seat,
+        change.node_index,
         micros(change.at),
         change.step,
         state.last.index.0,
@@ -249,7 +249,7 @@ fn log_indexes_json(strings: &mut StringTable, change: &Change<Progress>) -> Val
 fn disk_job_json(strings: &mut StringTable, disk_job: &Writing) -> Value {
     let (after, through) = disk_job.indexes;
     json!([
-        disk_job.seat,
+        disk_job.node_index,
         disk_job.job as u8,
         micros(disk_job.from),
         optional_time(disk_job.to),
@@ -267,7 +267,7 @@ fn fault_interval_json(strings: &mut StringTable, interval: &Band) -> Value {
     let fault = strings.intern(&interval.fault.to_string());
     let text = strings.intern(&interval.text);
     json!([
-        interval.seat,
+        interval.node_index,
         fault,
         micros(interval.from),
         optional_time(to),
@@ -278,7 +278,7 @@ fn fault_interval_json(strings: &mut StringTable, interval: &Band) -> Value {
 fn point_event_json(strings: &mut StringTable, mark: &Mark) -> Value {
     json!([
         mark.sign as u8,
-        optional_node(mark.seat),
+        optional_node(mark.node_index),
         micros(mark.at),
         mark.step,
         strings.intern(&mark.text)
@@ -302,7 +302,7 @@ fn notification_json(strings: &mut StringTable, notification: &Notice) -> Value 
     let (at, index) = (micros(notification.at), notification.index);
     json!([
         notification.client,
-        notification.seat,
+        notification.node_index,
         at,
         notification.step,
         text,
@@ -335,7 +335,7 @@ fn operation_json(strings: &mut StringTable, operation: &Operation) -> Value {
 
 fn attempt_json(strings: &mut StringTable, attempt: &Try) -> Value {
     json!([
-        attempt.seat,
+        attempt.node_index,
         micros(attempt.asked),
         optional_time(attempt.arrived),
         optional_time(attempt.answered),

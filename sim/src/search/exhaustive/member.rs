@@ -12,8 +12,8 @@ use quorate_core::raft::{Entry, Message, Role};
 use quorate_core::replica::{Input, Output, Reply};
 use quorate_core::store::Store;
 use quorate_core::{
-    Config, HardState, Instant, LogId, RecoveredState, Replica, RequestError, RequestId, Term,
-    Write, WriteSeq,
+    Config, HardState, Instant, LogId, Policy, RecoveredState, Replica, RequestError, RequestId,
+    Term, Write, WriteSeq,
 };
 
 use super::cluster::Cluster;
@@ -436,10 +436,16 @@ fn start_replica(
         held: None,
         seed: (node_index as u64) << 32 | starts,
     };
-    if !cluster.bounds.starts_with_leader() {
-        return Replica::new(cluster.config.clone(), recovered, now);
-    }
     let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
+    if !cluster.bounds.starts_with_leader() {
+        // A search of elections has no room for the entries that a new cluster begins with.
+        options.format_max = ClusterFormat::V1;
+        let mut policy = Policy::production(&cluster.config, 0);
+        policy.reserve_first_indexes = false;
+        policy.steps_aside = false;
+        let builder = Replica::builder(recovered, options).config(cluster.config.clone());
+        return builder.policy(policy).start(now);
+    }
     options.ticket.clone_from(&cluster.tickets[node_index]);
     let builder = Replica::builder(recovered, options).config(cluster.config.clone());
     let mut replica = builder.start(now);

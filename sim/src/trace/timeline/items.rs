@@ -110,7 +110,7 @@ pub struct Progress {
 #[derive(Clone, Debug)]
 pub struct Change<T> {
     /// The node.
-    pub seat: usize,
+    pub node_index: usize,
     /// The time of the change.
     pub at: Time,
     /// The step of the change.
@@ -149,7 +149,7 @@ impl Job {
 #[derive(Clone, Debug)]
 pub struct Writing {
     /// The node.
-    pub seat: usize,
+    pub node_index: usize,
     /// The kind of job.
     pub job: Job,
     /// When it was submitted.
@@ -172,7 +172,7 @@ pub struct Writing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Band {
     /// The affected node.
-    pub seat: usize,
+    pub node_index: usize,
     /// The fault's id.
     pub fault: Fault,
     /// When the fault began.
@@ -203,7 +203,7 @@ pub struct Mark {
     /// The kind of event.
     pub sign: Sign,
     /// The node, or `None` for all lanes.
-    pub seat: Option<usize>,
+    pub node_index: Option<usize>,
     /// The time of the event.
     pub at: Time,
     /// The step of the event.
@@ -248,7 +248,7 @@ pub enum Outcome {
 #[derive(Clone, Debug)]
 pub struct Try {
     /// The node that it was sent to.
-    pub seat: usize,
+    pub node_index: usize,
     /// When the request was sent.
     pub asked: Time,
     /// When the request arrived.
@@ -298,7 +298,7 @@ pub struct Notice {
     /// The watching client.
     pub client: usize,
     /// The node that sent it.
-    pub seat: usize,
+    pub node_index: usize,
     /// The time of the notification.
     pub at: Time,
     /// The step of the notification.

@@ -174,7 +174,7 @@ impl Recording {
         if self.is_in_span() {
             self.notices.push(Notice {
                 client,
-                seat: node_index,
+                node_index,
                 at: self.now,
                 step: self.step,
                 text,
@@ -191,7 +191,7 @@ impl Recording {
     ) {
         self.marks.push(Mark {
             sign: kind,
-            seat: node_index,
+            node_index,
             at: self.now,
             step: self.step,
             text,
@@ -214,7 +214,7 @@ impl Recording {
         }
         *last = state;
         self.standings.push(Change {
-            seat: node_index,
+            node_index,
             at: self.now,
             step: self.step,
             now: state,
@@ -239,7 +239,7 @@ impl Recording {
             *previous = indexes;
             if self.now >= self.span.from {
                 self.progress.push(Change {
-                    seat: node_index,
+                    node_index,
                     at: self.now,
                     step: self.step,
                     now: indexes,
@@ -259,7 +259,7 @@ impl Recording {
         indexes: (u64, u64),
     ) {
         let disk_job = Writing {
-            seat: node_index,
+            node_index,
             job,
             from: self.now,
             to: None,
@@ -329,7 +329,7 @@ impl Recording {
         for fault in active {
             let key = (fault.fault, fault.node_index, fault.since);
             let mut interval = ended.remove(&key).unwrap_or(Band {
-                seat: fault.node_index,
+                node_index: fault.node_index,
                 fault: fault.fault,
                 from: self.now,
                 to: fault.until,

@@ -93,7 +93,7 @@ impl Observations {
     pub(in crate::world) fn new(options: &Options, checks_enabled: bool) -> Self {
         Self {
             // This history is for the black-box checker of v2, which knows no v3 writes.
-            history: History::new(checks_enabled && !options.run.has_v3(), &options.settings),
+            history: History::new(checks_enabled && !options.run.has_v3, &options.settings),
             tally: PartitionCounts::default(),
         }
     }
@@ -103,7 +103,7 @@ impl Observations {
             // Expiry times are unbounded under this drift.
             return Ok(());
         }
-        let clocks = Clocks::new(coarsest_resolution(options.intensities()), &checks.ledger);
+        let clocks = Clocks::new(coarsest_resolution(&options.intensities), &checks.ledger);
         let is_one_partition = options.run.profile == Profile::Whole;
         let changes = checks.model.changes();
         blackbox::check(

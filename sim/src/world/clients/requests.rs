@@ -16,7 +16,7 @@ use crate::check::{Verdict, Violation};
 use crate::env::clock::nanos;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::plan::PlannedOperation;
 use crate::rng::{Draw, Purpose};
 use crate::trace;
@@ -61,7 +61,7 @@ impl Simulation {
             ));
         }
         match self.clients[client].begin(generated) {
-            Started::Operation { seat: node_index } => {
+            Started::Operation { node_index } => {
                 if self.ctx.faults.is_enabled(Fault::ANY_NODE)
                     && self.nodes.leader() != Some(node_index)
                 {
@@ -93,7 +93,7 @@ impl Simulation {
     fn next_operation(&mut self, client: usize) -> Option<GeneratedOperation> {
         if let Some(script) = &mut self.script {
             let next = script.operations.get_mut(&client)?.pop_front()?;
-            return Some(next.wanted.clone());
+            return Some(next.details.clone());
         }
         if self.clients.are_done {
             return None;
@@ -108,7 +108,7 @@ impl Simulation {
             let authorized = process.replica.store().auth().changed();
             self.clients[client].memory.authorized = authorized;
         }
-        let (options, intensities) = (&self.ctx.options, self.ctx.faults.intensities());
+        let (options, intensities) = (&self.ctx.options, &self.ctx.faults.intensities);
         Some(
             self.clients
                 .generate(client, self.ctx.seed, options, intensities),
@@ -153,7 +153,7 @@ impl Simulation {
             if !node_indexes.contains(&pending.node_index())
                 || self.ctx.is_fault_phase() && draw.percent(30)
             {
-                pending.seat = *draw.pick(&node_indexes);
+                pending.node_index = *draw.pick(&node_indexes);
             }
         }
     }
@@ -195,7 +195,7 @@ impl Simulation {
         let factor = if is_probe {
             PROBE_TIMEOUT_FACTOR
         } else if self.ctx.is_fault_phase() {
-            self.ctx.options.waits
+            self.ctx.options.timeout_factor
         } else {
             1
         };
@@ -220,7 +220,7 @@ impl Simulation {
     }
 
     pub(crate) fn restore_timeouts(&mut self) {
-        if self.ctx.options.waits == 1 {
+        if self.ctx.options.timeout_factor == 1 {
             return;
         }
         let at = self.ctx.now + self.ctx.options.client_timeout();
@@ -402,8 +402,7 @@ impl Simulation {
         }
         let store = self.nodes.replica(node_index).store();
         let is_overtaken = store.revision() > reply.header.revision;
-        self.checks
-            .cover_if(is_overtaken, CoverageMark::ReadOvertaken);
+        self.checks.cover_if(is_overtaken, Mark::ReadOvertaken);
         self.respond(node_index, deferred.request, deferred.caller, Ok(reply))
     }
 
@@ -414,7 +413,7 @@ impl Simulation {
         caller: PendingRequest,
         result: Result<Reply, RequestError>,
     ) -> Verdict {
-        let (attempt, submission) = (caller.attempt().clone(), caller.handed);
+        let (attempt, submission) = (caller.attempt().clone(), caller.submission);
         if let Some(verdict) = self
             .tasks()
             .refused_before_proposal(request, &attempt, &result)

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::check::model::V3Response;
 use crate::check::v3::request::Access;
 use crate::check::{Verdict, Violation, failover_of};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Purpose;
 use crate::trace::event::Event;
 use crate::trace::{self, labels};
@@ -225,8 +225,7 @@ impl Simulation {
             WatchUpdate::Created { revision } => state.next = state.next.or(after(revision)),
             WatchUpdate::Progress { revision } => state.next = after(revision),
             WatchUpdate::Events(ref batch) => {
-                self.checks
-                    .cover_if(state.opened > 1, CoverageMark::WatchResumed);
+                self.checks.cover_if(state.opened > 1, Mark::WatchResumed);
                 state.next = after(batch.revision());
                 // The first unread batch schedules the return of the credit.
                 if state.credit == 0 {

@@ -18,8 +18,9 @@ use quorate_core::{
 
 use crate::check::{Verdict, Violation, ensure};
 use crate::faults::kind::{Fault, Intensities};
+use crate::marks::Mark;
 use crate::rng::{Draw, Purpose, Seed};
-use crate::trace::coverage::{Mark, Marks};
+use crate::trace::coverage::Marks;
 
 const CLUSTERS: u64 = 12;
 
@@ -58,9 +59,9 @@ pub fn simulate(
 ) -> (BootstrapStats, Verdict) {
     let mut stats = BootstrapStats::default();
     for cluster in 0..CLUSTERS {
-        let mut draw = seed.draw(Purpose::BOOTSTRAP, cluster, 0);
+        let mut draw = seed.draw(Purpose::Bootstrap, cluster, 0);
         let mut bootstrapping = Bootstrapping::new(&mut draw);
-        let mut variant = seed.draw(Purpose::BOOTSTRAP, cluster, 1);
+        let mut variant = seed.draw(Purpose::Bootstrap, cluster, 1);
         bootstrapping.may_restore_disk =
             variant.percent(intensities.scale(Fault::DISK_ROLLBACK, 80));
         bootstrapping.wipes_late = variant.one_in(3);
@@ -547,9 +548,6 @@ fn start(
     )
 }
 
-#[doc(hidden)]
-pub use self::simulate as found;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -569,7 +567,7 @@ mod tests {
     #[test]
     fn a_record_that_a_disk_never_stored_is_a_violation() {
         let mut bootstrapping =
-            Bootstrapping::new(&mut Seed::new(1).draw(Purpose::BOOTSTRAP, 0, 0));
+            Bootstrapping::new(&mut Seed::new(1).draw(Purpose::Bootstrap, 0, 0));
         let initial_members = vec![initial_member(0, 0), initial_member(1, 0)];
         bootstrapping.members[0].initialized =
             Some(BootstrapRecord::new("sim".to_owned(), initial_members));

@@ -9,7 +9,7 @@ use quorate_core::{NodeId, RequestId};
 use crate::check::{Verdict, Violation};
 use crate::env::clock::Time;
 use crate::faults::kind::Fault;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::{Draw, Purpose};
 use crate::world::Simulation;
 use crate::world::cluster::churn::pick;
@@ -135,7 +135,7 @@ impl Simulation {
             && !self.network.blocks(self.ctx.now, to, from, 0)
             && Topic::RefusalOfRemoved.draw(&self.ctx).percent(50);
         if is_refused {
-            self.checks.model.marks.add(CoverageMark::RemovalReported);
+            self.checks.model.marks.add(Mark::RemovalReported);
             self.step_replica(from, Input::Removed)?;
         }
         Ok(is_refused)

@@ -1,7 +1,7 @@
-//! The event queue. It holds [`Event`]s, and the kinds that this released enum cannot gain.
+//! The event queue. It holds [`Event`]s, and the steps that carry state of the simulated world.
 
 use crate::env::clock::Time;
-use crate::faults::id::FaultId;
+use crate::faults::kind::Fault;
 use crate::trace::event::Event;
 use crate::world::event_loop::queue::{Queue, Ranked};
 use crate::world::injection::hints::Hint;
@@ -13,7 +13,7 @@ use crate::world::storage::StorageEvent;
 pub(crate) enum Scheduled {
     Event(Event),
     Inject {
-        fault: FaultId,
+        fault: Fault,
         count: u64,
         node_index: Option<usize>,
     },
@@ -37,7 +37,7 @@ impl Ranked for Scheduled {
     fn rank(&self) -> (u8, u8) {
         match self {
             Self::Event(event) => event.rank(),
-            Self::Inject { fault, .. } => (128, u8::try_from(fault.index()).unwrap_or(u8::MAX)),
+            Self::Inject { fault, .. } => (128, u8::try_from(*fault as usize).unwrap_or(u8::MAX)),
             Self::Evaluate(_) => (129, 0),
             Self::Restore(_) => (130, 0),
             Self::Hint(_) => (131, 0),

@@ -6,7 +6,6 @@ use quorate_core::BootstrapRecord;
 use quorate_core::wal::WalLimits;
 
 use crate::env::clock::Time;
-use crate::faults::id::FaultId;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::{FaultSchedule, Place};
 use crate::options::Options;
@@ -97,12 +96,7 @@ impl Context {
         self.seed.draw(purpose, node_index as u64, count)
     }
 
-    pub(in crate::world) fn record(
-        &mut self,
-        fault: impl Into<FaultId>,
-        node_index: usize,
-        count: u64,
-    ) {
+    pub(in crate::world) fn record(&mut self, fault: Fault, node_index: usize, count: u64) {
         let place = Place::Node(node_index);
         self.faults.record_and_count(fault, place, count);
     }

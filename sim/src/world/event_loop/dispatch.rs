@@ -35,92 +35,69 @@ impl Simulation {
                 packet,
                 sent,
             } => self.deliver(to, from, kind, &packet, sent),
-            Event::Alarm { seat: node, number } => self.on_timer(node, number),
-            Event::Turn { seat: node, .. } => self.on_poll(node),
-            Event::LogDone {
-                seat: node, job, ..
-            } => self.on_wal_done(node, job),
-            Event::LogRetry { seat: node, .. } => self.on_wal_retry(node),
-            Event::CheckpointDone { seat: node, .. } => self.on_checkpoint_done(node),
-            Event::SliceRead {
-                seat: node, slice, ..
-            } => self.on_slice_read(node, slice),
-            Event::Piece { transfer } => self.step_snapshots(|it| it.on_snapshot_frame(transfer)),
-            Event::SnapshotStored {
-                seat: node, number, ..
-            } => self.step_snapshots(|it| it.build_snapshot(node, number)),
-            Event::SnapshotTold {
-                seat: node,
+            Event::Timer { node, number } => self.on_timer(node, number),
+            Event::Poll { node, .. } => self.on_poll(node),
+            Event::WalDone { node, job, .. } => self.on_wal_done(node, job),
+            Event::WalRetry { node, .. } => self.on_wal_retry(node),
+            Event::CheckpointDone { node, .. } => self.on_checkpoint_done(node),
+            Event::SliceRead { node, slice, .. } => self.on_slice_read(node, slice),
+            Event::SnapshotFrame { transfer } => {
+                self.step_snapshots(|it| it.on_snapshot_frame(transfer))
+            }
+            Event::SnapshotStored { node, number, .. } => {
+                self.step_snapshots(|it| it.build_snapshot(node, number))
+            }
+            Event::SnapshotResult {
+                node,
                 peer,
                 last,
                 delivered,
                 ..
             } => self.on_snapshot_result(node, peer, last, delivered),
-            Event::SnapshotAgain {
-                seat: node,
-                parcel: snapshot,
-            } => self.snapshots().replay_snapshot(node, snapshot),
-            Event::Switched { .. } => unreachable!("a WAL job installs a snapshot"),
-            Event::Resume { seat: node } => {
+            Event::SnapshotReplay { node, snapshot } => {
+                self.snapshots().replay_snapshot(node, snapshot)
+            }
+            Event::Resume { node } => {
                 self.nodes.resume(&mut self.ctx, node);
                 Ok(())
             }
             Event::Watchdog => self.run_periodic_work(),
-            Event::Cancel {
-                seat: node,
-                request,
-                ..
-            } => self.on_cancel(node, request),
-            Event::Start { seat: node } => self.start(node),
-            Event::Started {
-                seat: node,
-                incarnation,
-            } => self.on_recovery_done(node, incarnation),
-            Event::FailStart {
-                seat: node,
-                incarnation,
-            } => {
+            Event::Cancel { node, request, .. } => self.on_cancel(node, request),
+            Event::Start { node } => self.start(node),
+            Event::RecoveryDone { node, incarnation } => self.on_recovery_done(node, incarnation),
+            Event::CrashInRecovery { node, incarnation } => {
                 self.on_crash_in_recovery(node, incarnation);
                 Ok(())
             }
             // A crash at a time that an earlier fault injection chose.
-            Event::Burn {
-                seat: node,
-                incarnation,
-            } => {
+            Event::Crash { node, incarnation } => {
                 if self.crash_unless_healing(node, incarnation) {
                     self.ctx.faults.count(Fault::CRASH_MID_STEP);
                 }
                 Ok(())
             }
             // The time allowed for a graceful shutdown is over.
-            Event::Stopped {
-                seat: node,
-                incarnation,
-            } => {
+            Event::ShutdownTimeout { node, incarnation } => {
                 self.crash_unless_healing(node, incarnation);
                 Ok(())
             }
-            Event::GaveUp { seat: node, peer } => {
+            Event::PeerUnreachable { node, peer } => {
                 let peer = self.nodes[peer].id;
                 self.step_replica(node, Input::Unreachable { peer })
             }
-            Event::Strike { fault, count } => self.inject(fault, count),
+            Event::Inject { fault, count } => self.inject(fault, count),
             Event::KillLeader { count } => self.kill_leader(count),
             // A full disk has space again, unless the heal phase has taken control of the disks.
-            Event::Unfull { seat: node } => {
+            Event::DiskFreed { node } => {
                 if self.heal.is_none() {
                     self.storages[node].files.set_fullness(Fullness::None);
                 }
                 Ok(())
             }
-            Event::Begin { client } => self.start_operation(client),
-            Event::Arrive { letter: attempt } => self.on_request(&attempt),
-            Event::Answer {
-                letter: attempt,
-                result,
-            } => self.on_response(&attempt, &result),
-            Event::Lose {
+            Event::NextOperation { client } => self.start_operation(client),
+            Event::Request { attempt } => self.on_request(&attempt),
+            Event::Response { attempt, result } => self.on_response(&attempt, &result),
+            Event::ConnectionLost {
                 client,
                 operation,
                 attempt: number,
@@ -130,19 +107,19 @@ impl Simulation {
                 operation,
                 attempt: number,
             } => self.on_attempt_failed(id(client, operation, number), Failure::Timeout),
-            Event::Open { client, stream } => self.open_stream(client, stream, None),
+            Event::OpenWatch { client, stream } => self.open_stream(client, stream, None),
             Event::Credit {
                 client,
                 stream,
                 watch,
             } => self.grant_credit(client, stream, watch),
-            Event::Mark {
+            Event::ProgressRequest {
                 client,
                 stream,
                 watch,
             } => self.request_progress(client, stream, watch),
             // Checks on copies of the disks, which do not affect the run.
-            Event::Fork { count } => {
+            Event::PowerCutCheck { count } => {
                 power_cuts::schedule_check(&mut self.ctx, count + 1);
                 self.auditor().check_power_cut(count)?;
                 self.auditor().check_site_loss(count)?;
@@ -239,13 +216,13 @@ impl Simulation {
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others outlive it")]
 const fn incarnation_of(event: &Event) -> Option<u64> {
     match *event {
-        Event::Turn { incarnation, .. }
-        | Event::LogDone { incarnation, .. }
-        | Event::LogRetry { incarnation, .. }
+        Event::Poll { incarnation, .. }
+        | Event::WalDone { incarnation, .. }
+        | Event::WalRetry { incarnation, .. }
         | Event::CheckpointDone { incarnation, .. }
         | Event::SliceRead { incarnation, .. }
         | Event::SnapshotStored { incarnation, .. }
-        | Event::SnapshotTold { incarnation, .. }
+        | Event::SnapshotResult { incarnation, .. }
         | Event::Cancel { incarnation, .. } => Some(incarnation),
         _ => None,
     }

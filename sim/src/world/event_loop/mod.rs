@@ -3,6 +3,6 @@
 pub(super) mod agenda;
 pub(super) mod context;
 mod dispatch;
-pub mod queue;
+pub(crate) mod queue;
 pub(super) mod streams;
 pub(super) mod views;

@@ -8,7 +8,7 @@ use crate::trace::event::Event;
 
 /// Ordered by time, kind, node and insertion, so that simultaneous events replay alike.
 #[derive(Debug)]
-pub struct Queue<E> {
+pub(crate) struct Queue<E> {
     heap: BinaryHeap<Reverse<HeapEntry>>,
     /// Events are large, so the heap holds only their slot numbers.
     slots: Vec<Option<E>>,
@@ -17,7 +17,7 @@ pub struct Queue<E> {
 }
 
 /// Orders events that are due at the same instant.
-pub trait Ranked {
+pub(crate) trait Ranked {
     /// The rank of the event's kind and of its node.
     fn rank(&self) -> (u8, u8);
 }
@@ -41,7 +41,7 @@ struct HeapEntry {
 impl<E: Ranked> Queue<E> {
     /// Creates an empty queue.
     #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             heap: BinaryHeap::new(),
             slots: Vec::new(),
@@ -51,12 +51,12 @@ impl<E: Ranked> Queue<E> {
     }
 
     /// Schedules `event` at `time`.
-    pub fn push(&mut self, time: Time, event: E) {
+    pub(crate) fn push(&mut self, time: Time, event: E) {
         self.push_ranked(time, event.rank(), event);
     }
 
     /// Schedules `event` at `time`, ahead of the events scheduled for then with `push`.
-    pub fn push_first(&mut self, time: Time, event: E) {
+    pub(crate) fn push_first(&mut self, time: Time, event: E) {
         self.push_ranked(time, (0, 0), event);
     }
 
@@ -77,7 +77,7 @@ impl<E: Ranked> Queue<E> {
     }
 
     /// Removes and returns the earliest event.
-    pub fn pop(&mut self) -> Option<(Time, E)> {
+    pub(crate) fn pop(&mut self) -> Option<(Time, E)> {
         let Reverse(entry) = self.heap.pop()?;
         self.free.push(entry.slot);
         let event = self.slots[entry.slot]

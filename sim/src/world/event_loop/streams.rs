@@ -29,7 +29,7 @@ pub(in crate::world) const AFTER_RESPONSE: u64 = 1 << 32;
 pub(in crate::world) const AFTER_FAILURE: u64 = 1 << 33;
 pub(in crate::world) const THINK_TIME: u64 = 1 << 40;
 
-// With `Purpose::TIMER`.
+// With `Purpose::Timer`.
 pub(in crate::world) const SLOW_STEP: u64 = 1 << 32;
 
 // In the sequence number of a full-disk fault.

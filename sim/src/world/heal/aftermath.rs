@@ -19,7 +19,7 @@ use crate::env::clock::Time;
 use crate::env::file_system::{self, Failure, FileKind};
 use crate::env::network::Direction;
 use crate::make;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Draw;
 
 /// Large enough for a value file in every run.
@@ -127,7 +127,7 @@ impl Aftermath {
         draw: &mut Draw,
     ) -> Option<Self> {
         let roster = &cluster.roster;
-        let is_possible = cluster.ctx.options.run.has_v3()
+        let is_possible = cluster.ctx.options.run.has_v3
             && roster.committed.format() >= ClusterFormat::V5
             && (roster.voters().iter()).all(|&it| cluster.checks.has_checkpoints(it));
         let mut recent = || draw.below(5).cast_signed();
@@ -164,7 +164,7 @@ impl Aftermath {
         let mut voters = cluster.roster.voters();
         voters.retain(|&it| Some(it) != self.absent);
         let Some(&action) = self.actions.front() else {
-            cluster.mark_if(true, CoverageMark::OperatedAfterFault);
+            cluster.mark_if(true, Mark::OperatedAfterFault);
             cluster.finish();
             return Ok(());
         };

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::probe::ProbePhase;
 use super::{Choice, Cluster, Heal, Stage};
 use crate::env::network::Direction;
+use crate::marks::Mark;
 use crate::rng::Draw;
-use crate::trace::coverage::Mark;
 
 impl Heal {
     pub(in crate::world) fn begin(cluster: &mut Cluster<'_>) -> Self {

@@ -18,7 +18,7 @@ use crate::check::progress::leadership::check_fresh;
 use crate::env::file_system::Fullness;
 use crate::env::network::Network;
 use crate::faults::kind::Fault;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Draw;
 use crate::trace::event::Event;
 use crate::world::Simulation;
@@ -56,7 +56,7 @@ impl<'a> Cluster<'a> {
         &mut self.0.coverage
     }
 
-    pub(super) fn mark_if(&mut self, is_reached: bool, mark: CoverageMark) {
+    pub(super) fn mark_if(&mut self, is_reached: bool, mark: Mark) {
         self.0.checks.cover_if(is_reached, mark);
     }
 

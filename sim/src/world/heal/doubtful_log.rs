@@ -5,7 +5,7 @@
 use super::Cluster;
 use crate::check::Violation;
 use crate::env::clock::Time;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Draw;
 
 /// For so many steps of half an election timeout, the former leader stays down.
@@ -62,7 +62,7 @@ impl DoubtfulLog {
         }
         cluster.start(self.leader);
         let is_repaired = cluster.settled_leader().is_some();
-        cluster.mark_if(is_repaired, CoverageMark::DoubtfulLogRepaired);
+        cluster.mark_if(is_repaired, Mark::DoubtfulLogRepaired);
         let timeout = cluster.ctx.timeout_max() * 20 + cluster.backlog_time(&voters);
         cluster.check_converged("V9", &voters, is_repaired || waited <= timeout)?;
         Ok(is_repaired)

@@ -10,7 +10,7 @@ use quorate_core::Term;
 use super::Cluster;
 use crate::check::{Violation, ensure};
 use crate::env::clock::Time;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::{Draw, Purpose};
 
 const ROUNDS: u64 = 3;
@@ -71,7 +71,7 @@ impl Failover {
                     return Ok(false);
                 };
                 if self.round == ROUNDS {
-                    cluster.mark_if(self.crashes > 1, CoverageMark::FailedOverTwice);
+                    cluster.mark_if(self.crashes > 1, Mark::FailedOverTwice);
                     cluster.network_mut().heal();
                     return Ok(true);
                 }

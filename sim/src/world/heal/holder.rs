@@ -142,7 +142,7 @@ impl Holder {
 impl Cluster<'_> {
     pub(super) fn timer(&self, number: u64, prefers_lease: bool, ttl: Duration) -> Timer {
         let has_v3 =
-            self.ctx.options.run.has_v3() && self.roster.committed.format() >= ClusterFormat::V3;
+            self.ctx.options.run.has_v3 && self.roster.committed.format() >= ClusterFormat::V3;
         let is_lease = prefers_lease && has_v3;
         Timer {
             // An arbitrary base, which sets these IDs apart from those of the workload.

@@ -21,7 +21,7 @@ use super::{Choice, Cluster};
 use crate::check::{Verdict, Violation, ensure};
 use crate::env::clock::Time;
 use crate::env::file_system::{FileKind, Moved};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Draw;
 
 /// The longest pause after a checkpoint that has failed.
@@ -90,7 +90,7 @@ impl LostFiles {
                 ensure(problem.is_none(), "F6", &[victim], || {
                     format!("n{victim} has not repaired {}: {problem:?}", path.display())
                 })?;
-                cluster.mark_if(!is_late, CoverageMark::FilesRewritten);
+                cluster.mark_if(!is_late, Mark::FilesRewritten);
                 cluster.suspend_audits(None);
                 cluster.restart(victim);
                 Phase::Restarted
@@ -124,7 +124,7 @@ impl LostFiles {
                         format!("n{victim} has its files back, but saves only {saved} of {index}")
                     });
                 }
-                cluster.mark_if(true, CoverageMark::DirectoryReturned);
+                cluster.mark_if(true, Mark::DirectoryReturned);
                 cluster.suspend_audits(None);
                 cluster.restart(victim);
                 Phase::Restarted
@@ -144,7 +144,7 @@ impl LostFiles {
                 if emptied.kinds == [FileKind::Log] {
                     check_saved(cluster, victim)?;
                 }
-                cluster.mark_if(true, CoverageMark::DirectoryLost);
+                cluster.mark_if(true, Mark::DirectoryLost);
                 let Some(moved) = &emptied.moved else {
                     cluster.finish();
                     return Ok(());

@@ -18,7 +18,7 @@ use crate::check::{Verdict, ensure};
 use crate::env::clock::{Time, nanos};
 use crate::env::network::Direction;
 use crate::make;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Draw;
 
 const KEYS: u64 = 64;
@@ -121,7 +121,7 @@ impl Rejoin {
         cluster.check_converged("V13", &voters, is_in_time)?;
         let has_snapshot = !self.snapshots.is_empty();
         if self.has_returned() && cluster.nodes.have_converged(&voters) {
-            cluster.mark_if(has_snapshot, CoverageMark::RejoinedUnderLoad);
+            cluster.mark_if(has_snapshot, Mark::RejoinedUnderLoad);
             cluster.finish();
             return Ok(());
         }

@@ -7,7 +7,7 @@ use quorate_core::NodeId;
 use quorate_core::replica::Input;
 
 use crate::check::Verdict;
-use crate::faults::id::FaultId;
+use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
 use crate::world::Simulation;
 use crate::world::event_loop::agenda::Scheduled;
@@ -25,7 +25,7 @@ pub(crate) struct Hint {
 impl Simulation {
     /// Notifies the other members that the process of this one has ended.
     pub(in crate::world) fn schedule_hints(&mut self, ended: usize) {
-        if self.ctx.options.intensities().level(FaultId::HINTS) == 0 || !self.ctx.is_fault_phase() {
+        if self.ctx.options.intensities.of(Fault::HINTS) == 0 || !self.ctx.is_fault_phase() {
             return;
         }
         let (peer, stream) = (self.nodes[ended].id, streams::HINT | ended as u64);
@@ -37,7 +37,7 @@ impl Simulation {
                 1 => draw.duration_below(self.ctx.timeout_max() * 2),
                 _ => self.network.round_trip(to, ended) * 3 / 2,
             };
-            self.ctx.faults.counters.record(FaultId::HINTS);
+            self.ctx.faults.counters.count(Fault::HINTS);
             self.schedule_hint(to, peer, delay);
         }
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::check::Verdict;
 use crate::env::clock::{RATE_ERROR_PPM, nanos};
-use crate::faults::id::FaultId;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::options::Profile;
@@ -30,17 +29,18 @@ impl Simulation {
         clippy::wildcard_enum_match_arm,
         reason = "the others are not scheduled"
     )]
-    pub(in crate::world) fn inject_added(
+    pub(in crate::world) fn inject_independent(
         &mut self,
-        fault: FaultId,
+        fault: Fault,
         count: u64,
         planned: Option<usize>,
     ) -> Verdict {
-        let Some(kind) = fault.added().filter(|_| self.ctx.is_fault_phase()) else {
+        if !self.ctx.is_fault_phase() {
             return Ok(());
-        };
+        }
         if planned.is_none() {
-            self.injector().schedule_added(kind, count + 1);
+            self.injector()
+                .schedule_independent(fault.kind(), count + 1);
         }
         let mut draw = self.ctx.draw(Purpose::Fault, fault.stream(), 2 * count + 1);
         let random_target = self.nodes.random_target(&mut draw);
@@ -49,23 +49,22 @@ impl Simulation {
             .log(&[node_index], || format!("inject {fault} at n{node_index}"));
         self.ctx.record(fault, node_index, count);
         match fault {
-            FaultId::BACKUP => Backup::start(
+            Fault::BACKUP => Backup::start(
                 &mut self.ctx,
                 &self.nodes,
                 &self.checks,
                 node_index,
                 &mut draw,
             ),
-            FaultId::FALSE_HINTS => self.inject_false_hints(node_index, &mut draw),
-            FaultId::FAILING_FILES => {
+            Fault::FALSE_HINTS => self.inject_false_hints(node_index, &mut draw),
+            Fault::FAILING_FILES => {
                 self.storages
                     .fail_files(&self.ctx, &self.nodes, node_index, &mut draw);
                 Ok(())
             }
-            FaultId::CORRUPT_FILE => {
-                self.storages
-                    .corrupt_file(&mut self.ctx, node_index, &mut draw)
-            }
+            Fault::CORRUPT_FILE => self
+                .storages
+                .corrupt_file(&mut self.ctx, node_index, &mut draw),
             _ => unreachable!("{fault} is not scheduled"),
         }
     }

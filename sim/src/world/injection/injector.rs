@@ -9,8 +9,8 @@ use crate::env::clock::nanos;
 use crate::env::file_system::Fullness;
 use crate::env::network::Network;
 use crate::env::process;
-use crate::faults::id::{AddedKind, FaultId};
 use crate::faults::kind::Fault;
+use crate::faults::kind::Kind;
 use crate::faults::schedule::Place;
 use crate::rng::{Draw, Purpose};
 use crate::trace::event::Event;
@@ -58,8 +58,8 @@ impl Injector<'_> {
         }
     }
 
-    pub(in crate::world) fn schedule_added(&mut self, kind: &AddedKind, count: u64) {
-        let (fault, intensity) = (kind.id, self.ctx.faults.intensity(kind.id));
+    pub(in crate::world) fn schedule_independent(&mut self, kind: &Kind, count: u64) {
+        let (fault, intensity) = (kind.fault, self.ctx.faults.intensity(kind.fault));
         if let Some(mean) = (nanos(self.ctx.timeout_max()) * kind.gap * 100).checked_div(intensity)
         {
             let mut draw = self.ctx.draw(Purpose::Fault, fault.stream(), 2 * count);
@@ -77,14 +77,14 @@ impl Injector<'_> {
 
     /// The extra delay before the next batch of a large operation (P11).
     pub(in crate::world) fn step_delay(&mut self, node_index: usize, timer: u64) -> Duration {
-        let intensity = self.ctx.faults.intensity(FaultId::SLOW_STEPS);
+        let intensity = self.ctx.faults.intensity(Fault::SLOW_STEPS);
         let process = self.nodes[node_index].process().filter(|_| intensity > 0);
         if !process.is_some_and(|it| it.replica.store().has_backlog()) {
             return Duration::ZERO;
         }
-        self.ctx.faults.counters.record(FaultId::SLOW_STEPS);
+        self.ctx.faults.counters.count(Fault::SLOW_STEPS);
         let stream = streams::SLOW_STEP | node_index as u64;
-        let mut draw = self.ctx.draw(Purpose::TIMER, stream, timer);
+        let mut draw = self.ctx.draw(Purpose::Timer, stream, timer);
         Duration::from_micros(draw.below(intensity * 100))
     }
 
@@ -103,7 +103,7 @@ impl Injector<'_> {
         node_index: usize,
         request: RequestId,
     ) -> Option<Duration> {
-        let intensity = self.ctx.faults.intensity(FaultId::QUICK_CANCEL);
+        let intensity = self.ctx.faults.intensity(Fault::QUICK_CANCEL);
         if intensity == 0 {
             return None;
         }
@@ -112,7 +112,7 @@ impl Injector<'_> {
         let stream = streams::QUICK_CANCEL | node_index as u64;
         let mut draw = self.ctx.draw(Purpose::Request, stream, count);
         let chance = draw.percent(intensity / 5);
-        let (fault, place) = (FaultId::QUICK_CANCEL, Place::Node(node_index));
+        let (fault, place) = (Fault::QUICK_CANCEL, Place::Node(node_index));
         let gives_up = self.ctx.faults.try_inject(fault, place, count, chance);
         gives_up.then(|| {
             let soon = Duration::from_millis(2);

@@ -10,8 +10,8 @@ use crate::check::Verdict;
 use crate::env::file_system::FileKind;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
+use crate::marks::Mark;
 use crate::rng::Purpose;
-use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
 use crate::world::Simulation;
 use crate::world::event_loop::streams;
@@ -121,9 +121,7 @@ impl Simulation {
         }
         node.jobs += 1;
         let count = SLICE_READ_BIT | node.jobs;
-        let mut draw = self
-            .ctx
-            .draw_at(Purpose::DISK_CORRUPTION, node_index, count);
+        let mut draw = self.ctx.draw_at(Purpose::DiskCorruption, node_index, count);
         let site = (Place::Node(node_index), count);
         let fails = self.ctx.injects(Fault::READ_ERROR, 30, site, &mut draw);
         let response = self.storages.read_history(node_index, slice);

@@ -22,10 +22,9 @@ use crate::env::disk::LatencyModel;
 use crate::env::network::{Packet, TIMEOUT_NOW, kind_of};
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Purpose;
 use crate::trace;
-use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
 use crate::world::Simulation;
 use crate::world::cluster::connections::Trigger;
@@ -161,7 +160,7 @@ impl Simulation {
     }
 
     pub(in crate::world) fn request_poll(&mut self, node_index: usize) -> Verdict {
-        let mut delay = self.ctx.options.turn;
+        let mut delay = self.ctx.options.poll_delay;
         if self.cpus.slow_node == Some(node_index) {
             delay += Duration::from_micros(self.ctx.faults.scale(Fault::SLOW_CPU, 20_000));
         }
@@ -187,7 +186,7 @@ impl Simulation {
 
     pub(in crate::world) fn on_poll(&mut self, node_index: usize) -> Verdict {
         let process = self.nodes[node_index].running_mut();
-        process.turn_pending = false;
+        process.is_poll_scheduled = false;
         self.poll_replica(node_index)
     }
 
@@ -342,8 +341,7 @@ impl Simulation {
                 let key = (node_index, self.nodes[node_index].incarnation, request);
                 if self.operator.transfers.remove(&key) {
                     // Only the checkers need the reply to a leadership transfer.
-                    self.checks
-                        .cover_if(result.is_err(), CoverageMark::TransferRefused);
+                    self.checks.cover_if(result.is_err(), Mark::TransferRefused);
                     return Ok(());
                 }
                 match self.operator.pending.remove(&(node_index, request)) {
@@ -520,7 +518,7 @@ impl Simulation {
         if !self.ctx.faults.is_enabled(Fault::LATE_TIMER) {
             return due;
         }
-        let mut draw = self.ctx.draw_at(Purpose::TIMER, node_index, number);
+        let mut draw = self.ctx.draw_at(Purpose::Timer, node_index, number);
         let site = (Place::Node(node_index), number);
         if !self.ctx.injects(Fault::LATE_TIMER, 20, site, &mut draw) {
             return due;

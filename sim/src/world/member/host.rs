@@ -29,7 +29,7 @@ fn hash_checks(seed: Seed, nodes: &[NodeId]) -> HashChecks {
     checks
 }
 
-/// The state of a node's latest process that the released `Process` has no field for.
+/// What the runtime keeps beside the replica of a node's latest process.
 #[derive(Debug)]
 pub(in crate::world) struct Host {
     pub(in crate::world) connections: Connections,

@@ -11,10 +11,9 @@ use crate::env::file_system::Fullness;
 use crate::env::process;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Purpose;
 use crate::trace;
-use crate::trace::coverage::Mark;
 use crate::trace::event::Event;
 use crate::world::Simulation;
 use crate::world::event_loop::streams;
@@ -104,7 +103,7 @@ impl Simulation {
         if node.incarnation != incarnation {
             return Ok(());
         }
-        let Some((recovered, wal)) = node.finish_recovery() else {
+        let Some(recovered) = node.finish_recovery() else {
             return Ok(());
         };
         let applied = recovered.store.applied();
@@ -135,9 +134,9 @@ impl Simulation {
             .purged(self.storages[node_index].layout().purged())
             .start(local);
         let is_purging = replica.purge_stage() != PurgeStage::Done;
-        self.checks.cover_if(is_purging, CoverageMark::PurgeResumed);
+        self.checks.cover_if(is_purging, Mark::PurgeResumed);
         self.coverage.on_start(node_index, &replica);
-        self.nodes[node_index].start(Process::new(replica, wal));
+        self.nodes[node_index].start(Process::new(replica));
         self.roster.machines[node_index].has_led = false;
         self.hosts.start(&self.ctx, &self.nodes, node_index);
         self.transport().connect(node_index)?;
@@ -213,7 +212,7 @@ impl Simulation {
         let marks = &mut self.coverage.marks;
         marks.add_if(is_storing, Mark::CrashWhileStoring);
         marks.add_if(is_installing, Mark::CrashInInstall);
-        let Waiting { callers, watchers } = self.nodes[node_index].stop();
+        let Waiting { requests, watchers } = self.nodes[node_index].stop();
         self.schedule_hints(node_index);
         self.coverage.after_crash(
             node_index,
@@ -231,7 +230,7 @@ impl Simulation {
         let next_incarnation = self.nodes[node_index].incarnation;
         self.ctx
             .trace(trace::PROCESS_END, node_index, next_incarnation);
-        for caller in callers {
+        for caller in requests {
             // Some clients notice the broken connection, and the others time out.
             if draw.percent(50) {
                 let delay = Duration::from_millis(draw.below(20));
@@ -273,7 +272,7 @@ impl Simulation {
             Fault::READ_ERROR,
         ] {
             let mut draw = self.ctx.draw_at(
-                Purpose::DISK_CORRUPTION,
+                Purpose::DiskCorruption,
                 node_index,
                 (incarnation << 8) | fault as u64,
             );
@@ -287,7 +286,7 @@ impl Simulation {
                     .faults
                     .should_inject(fault, place, incarnation, chance)
             {
-                let overwrite_percent = self.ctx.options.seams;
+                let overwrite_percent = self.ctx.options.overwrite_corruption_percent;
                 if self.storages[node_index]
                     .files
                     .corrupt_log(fault, overwrite_percent, &mut draw)
@@ -330,7 +329,7 @@ impl Simulation {
         self.nodes[node_index].paused_until = Time(0);
         self.nodes[node_index].clock.wake(self.ctx.now);
         self.nodes.resume(&mut self.ctx, node_index);
-        self.nodes[node_index].pace.heal();
+        self.nodes[node_index].disk_latency.heal();
         let process = self.nodes[node_index].process();
         if process.is_some_and(|process| process.stopping) {
             self.restart(node_index);

@@ -5,7 +5,7 @@ mod disk_jobs;
 pub(super) mod driver;
 pub(super) mod host;
 mod lifecycle;
-pub mod node;
+pub(crate) mod node;
 pub(super) mod nodes;
 pub(super) mod policy;
 pub(super) mod quota_alarm;

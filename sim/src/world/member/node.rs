@@ -1,12 +1,9 @@
 //! A node's persistent state and its running process. Its files and their workers are in `storage`.
-//! The hidden fields remain for released programs, and stay empty.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use quorate_core::store::{Changes, SliceId};
-use quorate_core::wal::{Wal, WalLimits};
 use quorate_core::{
     BootstrapRecord, DiskId, Index, LogId, MemberIdentity, NodeId, RecoveredState, Replica,
     RequestId, WatchId, Write,
@@ -17,8 +14,7 @@ use crate::check::session::lease_checked;
 use crate::check::v3::request::Access;
 use crate::check::{Checks, Verdict};
 use crate::env::clock::{Clock, Time};
-use crate::env::disk::{Disk, Job, LatencyModel, SimFiles};
-use crate::env::snapshot::{Incoming, SnapshotData};
+use crate::env::disk::LatencyModel;
 use crate::env::tables::Tables;
 use crate::options::Options;
 use crate::trace::event::Event;
@@ -26,17 +22,15 @@ use crate::workload::client::Attempt;
 
 /// A member of the cluster.
 #[derive(Debug)]
-pub struct Node {
+pub(crate) struct Node {
     /// Its member ID.
     pub id: NodeId,
-    #[doc(hidden)]
-    pub disk: Rc<RefCell<Disk>>,
     /// What its last checkpoint holds, without the rows.
     pub tables: Tables,
     /// Its clocks.
     pub clock: Clock,
     /// The latency of its disk.
-    pub pace: LatencyModel,
+    pub disk_latency: LatencyModel,
     /// The number of its current process. Events for earlier processes are ignored.
     pub incarnation: u64,
     /// The number of disk jobs so far, which selects the random stream for their latency.
@@ -44,40 +38,31 @@ pub struct Node {
     /// The end of its pause (P5), before which it handles no events.
     pub paused_until: Time,
     /// The events deferred by the pause, in order.
-    pub held_back: Vec<Event>,
+    pub deferred: Vec<Event>,
     /// Whether its log was corrupted (D6 to D10) and may still need repair.
     pub impaired: bool,
     /// Whether it is kept from starting.
     pub dead: bool,
     /// The state of its process.
-    pub life: ProcessState,
+    pub state: ProcessState,
 }
 
 /// Whether a process runs.
 #[derive(Debug)]
-pub enum ProcessState {
+pub(crate) enum ProcessState {
     /// No process runs.
     Down,
     /// Recovery has read the disk, and its repairs are being written.
-    Starting {
-        #[doc(hidden)]
-        job: Job,
-        /// The recovered state.
-        opening: Box<RecoveredState>,
-        #[doc(hidden)]
-        wal: Box<Wal<SimFiles>>,
-    },
+    Starting(Box<RecoveredState>),
     /// It runs.
     Up(Box<Process>),
 }
 
 /// A running member.
 #[derive(Debug)]
-pub struct Process {
+pub(crate) struct Process {
     /// The production replica.
     pub replica: Replica,
-    #[doc(hidden)]
-    pub wal: Wal<SimFiles>,
     /// The tasks queued for the WAL thread.
     pub backlog: VecDeque<LogTask>,
     /// The WAL job in progress.
@@ -88,39 +73,29 @@ pub struct Process {
     pub retry: Retry,
     /// The checkpoint in progress.
     pub checkpoint: Option<Checkpointing>,
-    #[doc(hidden)]
-    pub abandoned: BTreeSet<SliceId>,
     /// Slices of history that are being read back.
     pub reading: BTreeSet<SliceId>,
-    #[doc(hidden)]
-    pub incoming: Option<Incoming>,
-    #[doc(hidden)]
-    pub storing: Vec<SnapshotWrite>,
-    #[doc(hidden)]
-    pub received: Vec<Rc<SnapshotData>>,
-    #[doc(hidden)]
-    pub switching: Option<(Rc<SnapshotData>, Write)>,
     /// When its timer is due, and the timer's number. Events with an older number are ignored.
-    pub alarm: (Option<Time>, u64),
+    pub timer: (Option<Time>, u64),
     /// Whether a poll is scheduled.
-    pub turn_pending: bool,
+    pub is_poll_scheduled: bool,
     /// The number of effects after which it crashes (P2).
-    pub fuse: Option<u64>,
+    pub effects_until_crash: Option<u64>,
     /// Whether it crashes during its next WAL write (P2).
-    pub log_fuse: bool,
+    pub crashes_in_wal_write: bool,
     /// Whether a graceful shutdown (P10) has begun.
     pub stopping: bool,
     /// The number of requests received by this process.
-    pub taken: u64,
+    pub requests_received: u64,
     /// Cancelled requests, which must get a response in the next poll.
     pub cancelled: BTreeSet<RequestId>,
     /// The number of requests received before the last snapshot was installed. The snapshot may
     /// include their entries, in which case the member never learns their outcomes.
-    pub hidden: u64,
+    pub requests_before_snapshot: u64,
     /// The nonce of its last read-index request.
     pub nonce: u64,
     /// The number of injected messages from unknown peers (P7) that it has yet to report.
-    pub strangers: u32,
+    pub unknown_peer_messages: u32,
     /// The pending requests.
     pub requests: BTreeMap<RequestId, PendingRequest>,
     /// The client and stream of each watch.
@@ -129,11 +104,11 @@ pub struct Process {
 
 /// A pending request.
 #[derive(Clone, Debug)]
-pub struct PendingRequest {
+pub(crate) struct PendingRequest {
     /// The client's attempt.
-    pub letter: Rc<Attempt>,
+    pub attempt: Rc<Attempt>,
     /// For a write, its submission number, under which the checkers know it.
-    pub handed: Option<u64>,
+    pub submission: Option<u64>,
     /// When the client of a v3 write gives up, on the member's clock.
     pub(in crate::world) deadline: Option<quorate_core::Instant>,
 }
@@ -141,33 +116,33 @@ pub struct PendingRequest {
 impl PendingRequest {
     pub(in crate::world) const fn new(attempt: Rc<Attempt>, submission: Option<u64>) -> Self {
         Self {
-            letter: attempt,
-            handed: submission,
+            attempt,
+            submission,
             deadline: None,
         }
     }
 
     pub(in crate::world) const fn attempt(&self) -> &Rc<Attempt> {
-        &self.letter
+        &self.attempt
     }
 
     pub(in crate::world) const fn is_write(&self) -> bool {
-        self.handed.is_some()
+        self.submission.is_some()
     }
 }
 
 /// The requests and watches of a process that has ended.
 #[derive(Clone, Debug, Default)]
-pub struct Waiting {
+pub(crate) struct Waiting {
     /// The pending requests.
-    pub callers: Vec<PendingRequest>,
+    pub requests: Vec<PendingRequest>,
     /// The open watches, with client and stream.
     pub watchers: Vec<(WatchId, (usize, u64))>,
 }
 
 /// When the WAL thread retries on a full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retry {
+pub(crate) enum Retry {
     /// The disk is not full.
     Never,
     /// A retry is scheduled.
@@ -178,7 +153,7 @@ pub enum Retry {
 
 /// A task for the WAL thread.
 #[derive(Debug)]
-pub enum LogTask {
+pub(crate) enum LogTask {
     /// Append and sync this write.
     Append(Write),
     /// Trim the log below this index.
@@ -189,66 +164,43 @@ pub enum LogTask {
 
 /// A job of the WAL thread.
 #[derive(Debug)]
-pub struct WalJob {
+pub(crate) struct WalJob {
     /// Its number.
     pub number: u64,
-    #[doc(hidden)]
-    pub job: Job,
     /// The writes that it makes durable.
     pub writes: Vec<Write>,
-    /// The number of trim requests, and `true`.
-    pub trims: (usize, bool),
-    #[doc(hidden)]
-    pub full: bool,
+    /// The number of trim requests.
+    pub trims: usize,
     /// Whether it overwrites log entries.
     pub replaces: bool,
-    #[doc(hidden)]
-    pub fails: bool,
-}
-
-/// A received snapshot on the disk of earlier releases. Runs no longer use it.
-#[derive(Debug)]
-#[expect(missing_docs, reason = "only released programs use the fields")]
-pub struct SnapshotWrite {
-    pub number: u64,
-    pub job: Job,
-    pub parcel: Rc<SnapshotData>,
-    pub sent: Rc<SnapshotData>,
-    pub is_damaged: bool,
-    pub full: bool,
 }
 
 /// The job of the checkpoint thread.
 #[derive(Debug)]
-pub struct Checkpointing {
-    #[doc(hidden)]
-    pub job: Job,
+pub(crate) struct Checkpointing {
     /// The changes to the tables.
     pub changes: Changes,
-    #[doc(hidden)]
-    pub fails: bool,
 }
 
 impl Node {
-    pub(crate) fn new(id: NodeId, clock: Clock, pace: LatencyModel) -> Self {
+    pub(crate) fn new(id: NodeId, clock: Clock, disk_latency: LatencyModel) -> Self {
         Self {
             id,
-            disk: Rc::default(),
             tables: Tables::default(),
             clock,
-            pace,
+            disk_latency,
             incarnation: 0,
             jobs: 0,
             paused_until: Time(0),
-            held_back: Vec::new(),
+            deferred: Vec::new(),
             impaired: false,
             dead: false,
-            life: ProcessState::Down,
+            state: ProcessState::Down,
         }
     }
 
     pub(in crate::world) const fn state(&self) -> &ProcessState {
-        &self.life
+        &self.state
     }
 
     pub(in crate::world) const fn is_down(&self) -> bool {
@@ -256,34 +208,25 @@ impl Node {
     }
 
     pub(in crate::world) const fn is_starting(&self) -> bool {
-        matches!(self.state(), ProcessState::Starting { .. })
+        matches!(self.state(), ProcessState::Starting(_))
     }
 
     pub(in crate::world) fn begin_recovery(&mut self, recovered: RecoveredState) {
-        let limits = WalLimits {
-            segment_bytes: WalLimits::SEGMENT_BYTES_MIN,
-            ..WalLimits::default()
-        };
-        let unused = Wal::create(SimFiles::new(Rc::default()), limits, 0);
-        self.life = ProcessState::Starting {
-            job: Vec::new(),
-            opening: Box::new(recovered),
-            wal: Box::new(unused.expect("an empty disk takes a new log")),
-        };
+        self.state = ProcessState::Starting(Box::new(recovered));
     }
 
-    pub(in crate::world) fn finish_recovery(&mut self) -> Option<(RecoveredState, Wal<SimFiles>)> {
-        match std::mem::replace(&mut self.life, ProcessState::Down) {
-            ProcessState::Starting { opening, wal, .. } => Some((*opening, *wal)),
+    pub(in crate::world) fn finish_recovery(&mut self) -> Option<RecoveredState> {
+        match std::mem::replace(&mut self.state, ProcessState::Down) {
+            ProcessState::Starting(recovered) => Some(*recovered),
             other @ (ProcessState::Down | ProcessState::Up(_)) => {
-                self.life = other;
+                self.state = other;
                 None
             }
         }
     }
 
     pub(in crate::world) fn start(&mut self, process: Process) {
-        self.life = ProcessState::Up(Box::new(process));
+        self.state = ProcessState::Up(Box::new(process));
     }
 
     #[track_caller]
@@ -298,41 +241,41 @@ impl Node {
 
     /// The process, if it runs.
     #[must_use]
-    pub fn process(&self) -> Option<&Process> {
+    pub(crate) fn process(&self) -> Option<&Process> {
         match self.state() {
             ProcessState::Up(process) => Some(process),
-            ProcessState::Down | ProcessState::Starting { .. } => None,
+            ProcessState::Down | ProcessState::Starting(_) => None,
         }
     }
 
     /// Whether it runs with an intact log. A member that needs repair neither leads nor votes.
     #[must_use]
-    pub fn may_lead(&self) -> bool {
+    pub(crate) fn may_lead(&self) -> bool {
         let process = self.process();
         process.is_some_and(|process| process.replica.raft().repairing().is_none())
     }
 
     /// The process, if it runs.
-    pub fn process_mut(&mut self) -> Option<&mut Process> {
-        match &mut self.life {
+    pub(crate) fn process_mut(&mut self) -> Option<&mut Process> {
+        match &mut self.state {
             ProcessState::Up(process) => Some(process),
-            ProcessState::Down | ProcessState::Starting { .. } => None,
+            ProcessState::Down | ProcessState::Starting(_) => None,
         }
     }
 
     /// Whether its log still needs repair, so that it neither votes nor counts towards a quorum.
     #[must_use]
-    pub fn is_impaired(&self) -> bool {
+    pub(crate) fn is_impaired(&self) -> bool {
         self.impaired && !self.may_lead()
     }
 
     pub(crate) fn stop(&mut self) -> Waiting {
         self.impaired = self.is_impaired();
         self.incarnation += 1;
-        match std::mem::replace(&mut self.life, ProcessState::Down) {
-            ProcessState::Down | ProcessState::Starting { .. } => Waiting::default(),
+        match std::mem::replace(&mut self.state, ProcessState::Down) {
+            ProcessState::Down | ProcessState::Starting(_) => Waiting::default(),
             ProcessState::Up(process) => Waiting {
-                callers: process.requests.into_values().collect(),
+                requests: process.requests.into_values().collect(),
                 watchers: process.watches.into_iter().collect(),
             },
         }
@@ -342,61 +285,55 @@ impl Node {
 impl Process {
     /// A process that has just finished recovery.
     #[must_use]
-    pub fn new(replica: Replica, wal: Wal<SimFiles>) -> Self {
+    pub(crate) fn new(replica: Replica) -> Self {
         Self {
             replica,
-            wal,
             backlog: VecDeque::new(),
             writing: None,
             disk_full: false,
             retry: Retry::Never,
             checkpoint: None,
-            abandoned: BTreeSet::new(),
             reading: BTreeSet::new(),
-            incoming: None,
-            storing: Vec::new(),
-            received: Vec::new(),
-            switching: None,
-            alarm: (None, 0),
-            turn_pending: false,
-            fuse: None,
-            log_fuse: false,
+            timer: (None, 0),
+            is_poll_scheduled: false,
+            effects_until_crash: None,
+            crashes_in_wal_write: false,
             stopping: false,
-            taken: 0,
+            requests_received: 0,
             cancelled: BTreeSet::new(),
-            hidden: 0,
+            requests_before_snapshot: 0,
             nonce: 0,
-            strangers: 0,
+            unknown_peer_messages: 0,
             requests: BTreeMap::new(),
             watches: BTreeMap::new(),
         }
     }
 
     pub(in crate::world) const fn next_request_id(&mut self) -> RequestId {
-        self.taken += 1;
+        self.requests_received += 1;
         self.last_request_id()
     }
 
     pub(in crate::world) const fn last_request_id(&self) -> RequestId {
-        RequestId(self.taken)
+        RequestId(self.requests_received)
     }
 
     /// Notes that a snapshot may hide the outcomes of all requests so far.
     pub(in crate::world) const fn hide_outcomes(&mut self) {
-        self.hidden = self.taken;
+        self.requests_before_snapshot = self.requests_received;
     }
 
     pub(in crate::world) const fn may_hide_outcome(&self, request: RequestId) -> bool {
-        request.0 <= self.hidden
+        request.0 <= self.requests_before_snapshot
     }
 
     pub(in crate::world) const fn schedule_poll(&mut self) -> bool {
-        !std::mem::replace(&mut self.turn_pending, true)
+        !std::mem::replace(&mut self.is_poll_scheduled, true)
     }
 
     /// Returns the timer's new number, or `None` if a pending timer is due no later than `at`.
     pub(in crate::world) fn set_timer(&mut self, now: Time, at: Time) -> Option<u64> {
-        let (due, number) = &mut self.alarm;
+        let (due, number) = &mut self.timer;
         due.is_none_or(|due| due <= now || at < due).then(|| {
             *due = Some(at);
             *number += 1;
@@ -405,45 +342,47 @@ impl Process {
     }
 
     pub(in crate::world) const fn timer_number(&self) -> u64 {
-        self.alarm.1
+        self.timer.1
     }
 
     pub(in crate::world) const fn clear_timer(&mut self) {
-        self.alarm.0 = None;
+        self.timer.0 = None;
     }
 
     pub(in crate::world) const fn arm_crash_after(&mut self, effects: u64) {
-        self.fuse = Some(effects);
+        self.effects_until_crash = Some(effects);
     }
 
     /// Counts an output, and returns whether the armed crash precedes it.
     pub(in crate::world) fn crashes_before_effect(&mut self) -> bool {
-        let crashes = self.fuse == Some(0);
-        self.fuse = self.fuse.map(|effects| effects.saturating_sub(1));
+        let crashes = self.effects_until_crash == Some(0);
+        self.effects_until_crash = self
+            .effects_until_crash
+            .map(|effects| effects.saturating_sub(1));
         crashes
     }
 
     pub(in crate::world) const fn arm_wal_write_crash(&mut self) {
-        self.log_fuse = true;
+        self.crashes_in_wal_write = true;
     }
 
     pub(in crate::world) fn take_wal_write_crash(&mut self) -> bool {
-        std::mem::take(&mut self.log_fuse)
+        std::mem::take(&mut self.crashes_in_wal_write)
     }
 
     pub(in crate::world) const fn disarm_crashes(&mut self) {
-        (self.fuse, self.log_fuse) = (None, false);
+        (self.effects_until_crash, self.crashes_in_wal_write) = (None, false);
     }
 
     /// Notes an injected message from an unknown peer (P7), which the replica may report.
     pub(in crate::world) const fn expect_unknown_peer(&mut self) {
-        self.strangers += 1;
+        self.unknown_peer_messages += 1;
     }
 
     /// Returns whether such a report is expected, and counts it if so.
     pub(in crate::world) const fn take_expected_unknown_peer(&mut self) -> bool {
-        let is_expected = self.strangers > 0;
-        self.strangers = self.strangers.saturating_sub(1);
+        let is_expected = self.unknown_peer_messages > 0;
+        self.unknown_peer_messages = self.unknown_peer_messages.saturating_sub(1);
         is_expected
     }
 
@@ -465,8 +404,8 @@ impl Process {
 
     /// Whether it is reading history, or may start to in its next poll.
     #[must_use]
-    pub fn reads_history(&self) -> bool {
-        self.turn_pending || !self.reading.is_empty()
+    pub(crate) fn reads_history(&self) -> bool {
+        self.is_poll_scheduled || !self.reading.is_empty()
     }
 
     pub(in crate::world) fn installing(&self) -> Option<LogId> {
@@ -479,12 +418,11 @@ impl Process {
 
     /// Whether a graceful shutdown (P10) has finished all its work.
     #[must_use]
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.stopping
             && self.replica.is_finished()
             && self.writing.is_none()
             && self.checkpoint.is_none()
-            && self.switching.is_none()
             && (self.backlog.is_empty() || self.disk_full)
     }
 
@@ -522,14 +460,8 @@ pub(crate) fn identity(node_index: usize) -> MemberIdentity {
     }
 }
 
-#[doc(hidden)]
-pub use bootstrap_record as birth;
-
 /// The bootstrap record for `members` members, whose disks are numbered from 1.
 #[must_use]
-pub fn bootstrap_record(members: usize) -> BootstrapRecord {
+pub(crate) fn bootstrap_record(members: usize) -> BootstrapRecord {
     BootstrapRecord::new("sim".to_owned(), (0..members).map(identity).collect())
 }
-
-#[doc(hidden)]
-pub use self::{PendingRequest as Caller, SnapshotWrite as Storing, WalJob as Writing};

@@ -151,10 +151,10 @@ impl Nodes {
         event: Event,
     ) {
         let node = &mut self[node_index];
-        if node.held_back.is_empty() {
+        if node.deferred.is_empty() {
             ctx.queue.push(node.paused_until, Event::resume(node_index));
         }
-        node.held_back.push(event);
+        node.deferred.push(event);
     }
 
     /// If the pause is over, runs the deferred events in order, before all others.
@@ -164,7 +164,7 @@ impl Nodes {
             ctx.queue.push(node.paused_until, Event::resume(node_index));
             return;
         }
-        for event in mem::take(&mut node.held_back) {
+        for event in mem::take(&mut node.deferred) {
             ctx.queue.push_first(ctx.now, event);
         }
     }
@@ -195,7 +195,7 @@ impl Nodes {
         node.jobs += 1;
         let mut draw = ctx.draw_at(Purpose::DiskLatency, node_index, node.jobs);
         let mut site = ctx.faults.site(Place::Node(node_index), node.jobs);
-        latency(&node.pace, &mut site, &mut draw)
+        latency(&node.disk_latency, &mut site, &mut draw)
     }
 
     /// May schedule a crash (P2) during the disk job that has just begun, and takes `latency`.

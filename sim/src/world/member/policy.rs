@@ -11,7 +11,7 @@ use quorate_core::replica::MemoryLimit;
 use quorate_core::{AutoCompaction, Config, Policy, Thresholds};
 
 use crate::env::network::Network;
-use crate::faults::id::FaultId;
+use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose, Seed};
 use crate::world::event_loop::context::Context;
 use crate::world::member::upgrade::Versions;
@@ -50,17 +50,17 @@ impl MemberPolicy {
             AutoCompaction::Revisions(20),
         ];
         let mode = *draw.pick(&modes);
-        if ctx.options.run.has_v3() && draw.one_in(3) {
+        if ctx.options.run.has_v3 && draw.one_in(3) {
             policy.auto_compaction = Some(mode);
         }
         // The heal phase expects a leader to stay.
-        if ctx.options.intensities().level(FaultId::PRIORITIES) > 0 && ctx.is_fault_phase() {
-            ctx.faults.counters.record(FaultId::PRIORITIES);
+        if ctx.options.intensities.of(Fault::PRIORITIES) > 0 && ctx.is_fault_phase() {
+            ctx.faults.counters.count(Fault::PRIORITIES);
             policy.leader_priority = *self.draw(PRIORITY).pick(&[0, 1, 1, 2, u16::MAX]);
         }
-        let intensity = ctx.options.intensities().level(FaultId::LOW_THRESHOLDS);
+        let intensity = ctx.options.intensities.of(Fault::LOW_THRESHOLDS);
         if intensity > 0 {
-            ctx.faults.counters.record(FaultId::LOW_THRESHOLDS);
+            ctx.faults.counters.count(Fault::LOW_THRESHOLDS);
             let percent = 50 + intensity / 3;
             let mut lowering = Lowering { draw, percent };
             lower_sizes(&mut policy.thresholds, &mut lowering);

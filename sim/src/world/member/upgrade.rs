@@ -148,7 +148,7 @@ impl ops::Index<usize> for Versions {
 }
 
 fn old_format(options: &Options) -> ClusterFormat {
-    let mut draw = Seed::new(options.run.number()).draw(Purpose::Options, u64::MAX, 0);
+    let mut draw = Seed::new(options.run.seed).draw(Purpose::Options, u64::MAX, 0);
     *draw.pick(&[ClusterFormat::V1, ClusterFormat::V2, ClusterFormat::V4])
 }
 

@@ -16,8 +16,8 @@ use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::Time;
 use crate::env::network::VOTE_REPLY;
 use crate::faults::kind::{Counters, Fault};
-use crate::marks::CoverageMark;
-use crate::trace::coverage::{Mark, Marks};
+use crate::marks::Mark;
+use crate::trace::coverage::Marks;
 use crate::world::member::node::{LogTask, Node, PendingRequest, Process, ProcessState};
 
 /// An expiry within this many entries of a leader's first one counts as one of its first actions.
@@ -28,8 +28,6 @@ pub(crate) struct CoverageTracker {
     pub marks: Marks,
     /// A mark that the user wants reported as a violation, in order to find a run that reaches it.
     pub failing_mark: Option<Mark>,
-    /// The same for a [`CoverageMark`].
-    pub failing_added_mark: Option<CoverageMark>,
     records: Vec<NodeRecord>,
     examined_through: Index,
     examined_changes: usize,
@@ -84,12 +82,8 @@ pub(in crate::world) struct ElectionMessage {
 }
 
 impl CoverageTracker {
-    pub(in crate::world) fn new(
-        node_count: usize,
-        failing_added_mark: Option<CoverageMark>,
-    ) -> Self {
+    pub(in crate::world) fn new(node_count: usize) -> Self {
         Self {
-            failing_added_mark,
             records: vec![NodeRecord::default(); node_count],
             ..Self::default()
         }
@@ -383,7 +377,7 @@ impl CoverageTracker {
         let marks = &mut self.marks;
         let process = match node.state() {
             ProcessState::Down => return false,
-            ProcessState::Starting { .. } => {
+            ProcessState::Starting(_) => {
                 marks.add(Mark::CrashInRecovery);
                 return false;
             }
@@ -535,17 +529,13 @@ impl CoverageTracker {
         self.marks.add_if(is_future, Mark::WatchFromFuture);
     }
 
-    pub(in crate::world) fn check_failing_marks(&self, checks: &Checks) -> Verdict {
-        let added = self
-            .failing_added_mark
-            .filter(|&it| checks.model.marks.contains(it));
-        let released = self.failing_mark.filter(|&it| self.marks.contains(it));
-        let name = match (added, released) {
-            (Some(mark), _) => format!("{mark:?}"),
-            (None, Some(mark)) => format!("{mark:?}"),
-            (None, None) => return Ok(()),
-        };
-        Err(Violation::new("mark", &[], format!("{name} is reached")))
+    pub(in crate::world) fn check_failing_mark(&self, checks: &Checks) -> Verdict {
+        let is_reached =
+            |&mark: &Mark| self.marks.contains(mark) || checks.model.marks.contains(mark);
+        match self.failing_mark.filter(is_reached) {
+            Some(mark) => Err(Violation::new("mark", &[], format!("{mark:?} is reached"))),
+            None => Ok(()),
+        }
     }
 }
 
@@ -561,7 +551,7 @@ const fn is_expiry(entry: &Entry) -> bool {
 }
 
 impl Checks {
-    pub(in crate::world) fn cover_if(&mut self, is_reached: bool, mark: CoverageMark) {
+    pub(in crate::world) fn cover_if(&mut self, is_reached: bool, mark: Mark) {
         self.model.marks.add_if(is_reached, mark);
     }
 }

@@ -26,7 +26,7 @@ pub(in crate::world) struct Auditor<'a> {
 }
 
 pub(in crate::world) fn schedule_check(ctx: &mut Context, count: u64) {
-    let mut draw = ctx.draw(Purpose::POWER_CUT_CHECK, count, 0);
+    let mut draw = ctx.draw(Purpose::PowerCutCheck, count, 0);
     let timeout_max = nanos(ctx.timeout_max());
     let after = match ctx.options.power_cut_interval() {
         None => timeout_max / 8,
@@ -45,7 +45,7 @@ impl Auditor<'_> {
         if !self.is_active() || count % RECOVERY_EVERY != 1 {
             return Ok(());
         }
-        let mut draw = self.ctx.draw(Purpose::POWER_CUT_CHECK, count, u64::MAX);
+        let mut draw = self.ctx.draw(Purpose::PowerCutCheck, count, u64::MAX);
         let node_index = draw.index(self.ctx.options.members);
         // Beyond the fault model, a member with a corrupt log may refuse to start.
         if self.ctx.options.exceeds_fault_model() && self.nodes[node_index].impaired {
@@ -65,7 +65,7 @@ impl Auditor<'_> {
         for node_index in self.nodes.indexes_where(|it| self.roster.has_joined(it)) {
             let mut draw = self
                 .ctx
-                .draw(Purpose::POWER_CUT_CHECK, count, node_index as u64 + 1);
+                .draw(Purpose::PowerCutCheck, count, node_index as u64 + 1);
             let state = self.storages.state_after_power_cut(node_index, &mut draw)?;
             check_repair_is_due(node_index, &self.nodes[node_index], &state)?;
             images[node_index] = image_of(&state);

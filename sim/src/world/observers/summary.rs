@@ -20,7 +20,7 @@ impl Simulation {
             let mut row = vec![format!("n{node_index}")];
             match self.nodes[node_index].state() {
                 ProcessState::Down => row.push("down".to_owned()),
-                ProcessState::Starting { .. } => row.push("starting".to_owned()),
+                ProcessState::Starting(_) => row.push("starting".to_owned()),
                 ProcessState::Up(process) => {
                     let replica = &process.replica;
                     row.extend(self.describe_replica(replica));

@@ -24,7 +24,7 @@ const RECOVERY_EVERY: u64 = 16;
 
 impl Auditor<'_> {
     pub(in crate::world) fn check_site_loss(&self, count: u64) -> Verdict {
-        let mut draw = self.ctx.draw(Purpose::POWER_CUT_CHECK, count, STREAM);
+        let mut draw = self.ctx.draw(Purpose::PowerCutCheck, count, STREAM);
         let recipient = pick(&self.nodes.running(), &mut draw);
         let Some(recipient) = recipient.filter(|_| self.is_active()) else {
             return Ok(());

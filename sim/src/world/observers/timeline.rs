@@ -270,7 +270,7 @@ impl Recorder<'_> {
         if let Some(operation) = recording.operation(pending.operation) {
             operation.outcome = Outcome::Open;
             operation.tries.push(Try {
-                seat: pending.node_index(),
+                node_index: pending.node_index(),
                 asked: at,
                 arrived: None,
                 answered: None,
@@ -418,7 +418,7 @@ impl Recorder<'_> {
 fn role_of(node: &Node, node_index_of: impl Fn(NodeId) -> Option<usize>) -> Standing {
     match node.state() {
         ProcessState::Down => Standing::without(Part::Down),
-        ProcessState::Starting { .. } => Standing::without(Part::Starting),
+        ProcessState::Starting(_) => Standing::without(Part::Starting),
         ProcessState::Up(process) => {
             let raft = process.replica.raft();
             let state = raft.hard_state();

@@ -15,7 +15,6 @@ use crate::check::raft::membership::is_quorum;
 use crate::check::{Checks, Verdict};
 use crate::env::clock::{Time, nanos};
 use crate::env::network::Network;
-use crate::faults::id::{ADDED, FaultId};
 use crate::faults::kind::{Counters, Fault, kinds};
 use crate::world::cluster::roster::Roster;
 use crate::world::event_loop::context::Context;
@@ -101,7 +100,7 @@ impl Inspection<'_> {
             };
             // A leader gets its full time to react after a pause or a membership change.
             let tenure = LeaderTenure {
-                seat: node_index,
+                node_index,
                 term,
                 since: since.max(state.suspended_until).max(self.roster.changed_at),
             };
@@ -171,7 +170,7 @@ impl Inspection<'_> {
         let (Some(&last_contact), Some(age)) = (record.last_contact.iter().max(), age) else {
             return Ok(());
         };
-        let intensities = self.ctx.options.intensities();
+        let intensities = &self.ctx.options.intensities;
         // Comparing with true time needs a peer, and a clock that neither drifts far nor stops.
         if self.nodes.len() == 1
             || intensities.is_enabled(Fault::EXCESSIVE_DRIFT)
@@ -247,10 +246,5 @@ impl Inspection<'_> {
 /// The number of faults so far that can keep other members from becoming leader.
 fn disturbances(counters: &Counters) -> u64 {
     let disturbing = kinds().filter(|kind| kind.disturbs);
-    let added = ADDED.iter().filter(|kind| kind.disturbs);
-    disturbing
-        .map(|kind| kind.fault.into())
-        .chain(added.map(|kind| kind.id))
-        .map(|id: FaultId| counters.times(id))
-        .sum()
+    disturbing.map(|kind| counters.of(kind.fault)).sum()
 }

@@ -118,7 +118,7 @@ pub(super) struct Tasks<'a> {
 
 impl Tasks<'_> {
     pub(super) fn begin_sessions(&mut self) {
-        if self.ctx.options.run.has_v3() {
+        if self.ctx.options.run.has_v3 {
             self.schedule_session(Time(0) + self.ctx.timeout_max(), SessionEvent::Episode(0));
             self.schedule_tenants();
         }

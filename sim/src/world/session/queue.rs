@@ -10,7 +10,7 @@ use quorate_core::store::v3::{Notification, Reply, Request, WatchUpdate};
 use super::task::{Context, Flow};
 use crate::check::session::{ContenderCheck, Intent, ObserverCheck, Submission};
 use crate::check::{Verdict, Violation};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 #[derive(Debug)]
 pub(super) struct Contend {
@@ -94,13 +94,13 @@ impl Contend {
                 Ok(Flow::Continue)
             }
             ContenderStep::Acquired(ticket) => {
-                cx.mark_if(self.has_waited, CoverageMark::LockHandedOver);
+                cx.mark_if(self.has_waited, Mark::LockHandedOver);
                 cx.check(|true_state| self.check.check_acquired(true_state, &ticket))?;
                 self.acquired = Some(ticket);
                 Ok(Flow::Done)
             }
             ContenderStep::Failed(error) => {
-                cx.mark_if(self.has_waited, CoverageMark::WaiterLeft);
+                cx.mark_if(self.has_waited, Mark::WaiterLeft);
                 cx.check(|true_state| self.check.check_failure(true_state, &error))?;
                 Ok(Flow::Done)
             }

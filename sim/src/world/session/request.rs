@@ -15,7 +15,7 @@ use crate::check::consistency::linearizability::Invocation;
 use crate::check::session::{Intent, RequestCheck, Submission};
 use crate::check::{Verdict, Violation};
 use crate::make;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 #[derive(Debug)]
 pub(super) struct Request {
@@ -144,8 +144,8 @@ impl Request {
                 cx.submit(Invocation::Read(query));
             }
             Step::Submit(permit) => {
-                cx.mark_if(self.answer.is_some(), CoverageMark::AuthorizedAgain);
-                cx.mark_if(self.has_caught_up, CoverageMark::AllowedAfterCatchUp);
+                cx.mark_if(self.answer.is_some(), Mark::AuthorizedAgain);
+                cx.mark_if(self.has_caught_up, Mark::AllowedAfterCatchUp);
                 self.submit(cx, permit)?;
                 if self.watch.is_some() {
                     return Ok(Flow::Yield);

@@ -16,7 +16,7 @@ use super::request::access;
 use super::task::{Context, Flow};
 use crate::check::session::{Intent, Login, StreamCheck, StreamRequest, TrueState, V2WatchCheck};
 use crate::check::{Verdict, Violation, ensure};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -141,11 +141,11 @@ impl Stream {
                 ..
             }
         );
-        cx.mark_if(is_revoked, CoverageMark::WatchRevoked);
+        cx.mark_if(is_revoked, Mark::WatchRevoked);
         let is_creation = matches!(response, WatchResponse::Created { .. });
         cx.mark_if(
             is_creation && !self.machine.accepts_requests(),
-            CoverageMark::ResponseDeferred,
+            Mark::ResponseDeferred,
         );
         Ok(if matches!(response, WatchResponse::Stopped) {
             Flow::Done
@@ -203,7 +203,7 @@ impl V2Watch {
         if let Some(auth) = self.verifying.take()
             && self.guard.check(&auth, cx.login.identify(&auth)).is_err()
         {
-            cx.mark_if(true, CoverageMark::V2WatchRevoked);
+            cx.mark_if(true, Mark::V2WatchRevoked);
             return self.deny(cx, None);
         }
         if self.held.is_none() {

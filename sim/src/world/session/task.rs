@@ -9,7 +9,7 @@ use super::streams::{Stream, V2Watch};
 use crate::check::consistency::linearizability::Invocation;
 use crate::check::session::{Intent, Login, Submission, TicketUse, TrueState};
 use crate::check::{Verdict, Violation};
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Draw;
 
 /// A task that takes this many steps without waiting is in a loop.
@@ -56,7 +56,7 @@ pub(super) struct Context<'a> {
     /// must not depend on it (X5).
     pub true_state: Option<TrueState<'a>>,
     pub is_member_idle: bool,
-    pub marks: &'a mut Vec<CoverageMark>,
+    pub marks: &'a mut Vec<Mark>,
     pub next: Option<Intent>,
 }
 
@@ -70,7 +70,7 @@ impl<'a> Context<'a> {
         self.link.post(Outgoing::Submit(operation, invocation));
     }
 
-    pub(super) fn mark_if(&mut self, is_reached: bool, mark: CoverageMark) {
+    pub(super) fn mark_if(&mut self, is_reached: bool, mark: Mark) {
         self.marks.extend(is_reached.then_some(mark));
     }
 
@@ -98,7 +98,7 @@ impl Task {
         draw: &mut Draw,
         true_state: Option<TrueState<'_>>,
         is_member_idle: bool,
-        marks: &mut Vec<CoverageMark>,
+        marks: &mut Vec<Mark>,
     ) -> Result<Flow, Violation> {
         let mut cx = Context {
             login: &self.login,

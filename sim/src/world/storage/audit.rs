@@ -347,7 +347,7 @@ impl Auditor<'_> {
         let stream = STREAM | node_index as u64;
         let mut draw = self
             .ctx
-            .draw(Purpose::POWER_CUT_CHECK, stream, self.ctx.now.0);
+            .draw(Purpose::PowerCutCheck, stream, self.ctx.now.0);
         if !self.is_active() || !draw.percent(percent) {
             return Ok(());
         }
@@ -361,7 +361,7 @@ impl Auditor<'_> {
         let stream = MIDWAY_STREAM | node_index as u64;
         let mut draw = self
             .ctx
-            .draw(Purpose::POWER_CUT_CHECK, stream, self.ctx.now.0);
+            .draw(Purpose::PowerCutCheck, stream, self.ctx.now.0);
         let node = &self.nodes[node_index];
         if let Some(checkpoint) = &node.running().checkpoint
             && self.is_active()
@@ -514,7 +514,7 @@ impl Auditor<'_> {
     ) -> Verdict {
         let mut draw = self
             .ctx
-            .draw(Purpose::POWER_CUT_CHECK, PURGE_STREAM, self.ctx.now.0);
+            .draw(Purpose::PowerCutCheck, PURGE_STREAM, self.ctx.now.0);
         let (mut volume, copy) = (
             self.storages[node_index].files.copy(),
             self.storages.recover_copy(node_index, None)?,

@@ -8,7 +8,7 @@ use super::Storages;
 use crate::check::Verdict;
 use crate::env::clock::Time;
 use crate::env::file_system::{AMPLE_BYTES, Failure, FileKind, Operation, SimFileSystem};
-use crate::faults::id::FaultId;
+use crate::faults::kind::Fault;
 use crate::rng::Draw;
 use crate::world::event_loop::context::Context;
 use crate::world::member::nodes::Nodes;
@@ -110,7 +110,7 @@ impl Storages {
             percent: *draw.pick(&[10, 50, 100]),
         };
         // A member treats unreadable data as lost, so this needs a run that allows corruption.
-        let may_corrupt = ctx.options.intensities().level(FaultId::CORRUPT_FILE) > 0;
+        let may_corrupt = ctx.options.intensities.of(Fault::CORRUPT_FILE) > 0;
         if may_corrupt && draw.one_in(4) {
             failure.operation = Operation::Read;
         }

@@ -9,7 +9,7 @@ use quorate_storage::history;
 use super::Storages;
 use super::hits::Reference;
 use crate::check::Checks;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Purpose;
 use crate::world::event_loop::context::Context;
 
@@ -94,9 +94,9 @@ impl Storages {
         let (reply, view) = outcome.evaluate_from(&|| true, &mut reader);
         let (usage, view) = (reader.usage, abandoned.unwrap_or(view));
         let marks = &mut checks.model.marks;
-        marks.add_if(usage.has_read, CoverageMark::ColdRead);
-        marks.add_if(usage.has_skipped, CoverageMark::SliceSkipped);
-        marks.add_if(usage.has_resolved, CoverageMark::ValueResolved);
+        marks.add_if(usage.has_read, Mark::ColdRead);
+        marks.add_if(usage.has_skipped, Mark::SliceSkipped);
+        marks.add_if(usage.has_resolved, Mark::ValueResolved);
         let storage = &self[node_index];
         let is_lost = usage
             .failed_slice

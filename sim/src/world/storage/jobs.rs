@@ -14,7 +14,7 @@ use quorate_storage::shared::{CheckpointMail, LogMail, Report};
 use crate::check::{Verdict, Violation, ensure};
 use crate::env::file_system::FileKind;
 use crate::faults::kind::Fault;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Purpose;
 use crate::trace;
 use crate::trace::event::Event;
@@ -86,12 +86,9 @@ impl Simulation {
         }
         process.writing = Some(WalJob {
             number,
-            job: Vec::new(),
             writes: running.unsynced.iter().cloned().collect(),
-            trims: (trims, true),
-            full: false,
+            trims,
             replaces,
-            fails: false,
         });
         true
     }
@@ -137,7 +134,7 @@ impl Simulation {
         }
         self.auditor().check_reserve(node_index)?;
         self.deliver_reports(node_index)?;
-        let ((trim_requests, _), lacked_space) = (job.trims, files.log_refusals() > refusals);
+        let (trim_requests, lacked_space) = (job.trims, files.log_refusals() > refusals);
         self.checks
             .on_trimmed(node_index, trim_requests, lacked_space);
         if !self.nodes[node_index].running().disk_full {
@@ -164,11 +161,7 @@ impl Simulation {
             .running_mut()
             .checkpoint_mail
             .push(mail);
-        self.nodes[node_index].running_mut().checkpoint = Some(Checkpointing {
-            job: Vec::new(),
-            changes,
-            fails: false,
-        });
+        self.nodes[node_index].running_mut().checkpoint = Some(Checkpointing { changes });
         let latency = self.nodes.sync_latency(&mut self.ctx, node_index) * 4
             + self
                 .storages
@@ -268,8 +261,7 @@ impl Simulation {
             self.storages[node_index].running(),
         );
         let has_finished_one = matches!(**running.shared.defragmented.load(), (1.., Ok(())));
-        self.checks
-            .cover_if(has_finished_one, CoverageMark::Defragmented);
+        self.checks.cover_if(has_finished_one, Mark::Defragmented);
         running.shared.defragment(store);
         running.reports().push(Report::Input(Input::CheckpointNow));
         self.deliver_reports(node_index)?;
@@ -301,8 +293,7 @@ impl Simulation {
             self.schedule_storage(node_index, None, Duration::ZERO);
         }
         self.auditor().check_reclaiming(node_index, &space)?;
-        self.checks
-            .cover_if(has_repaired, CoverageMark::ValuesRepaired);
+        self.checks.cover_if(has_repaired, Mark::ValuesRepaired);
         // The volume has copied itself in the middle of this step, if `plan_midway_audit` chose to.
         if let Some(midway) = self.storages[node_index].files.take_copy() {
             self.auditor().audit(node_index, &midway, &mut draw)?;
@@ -339,8 +330,8 @@ impl Simulation {
         }
         let is_sending = self.transfers.is_sending(node_index);
         let marks = &mut self.checks.model.marks;
-        marks.add(CoverageMark::ValuesCollected);
-        marks.add_if(is_sending, CoverageMark::CollectedWhileSending);
+        marks.add(Mark::ValuesCollected);
+        marks.add_if(is_sending, Mark::CollectedWhileSending);
         self.auditor().maybe_audit(node_index, 10)
     }
 
@@ -423,7 +414,7 @@ impl Simulation {
             }
             Input::CheckpointAwaitsSpace => {
                 let marks = &mut self.checks.model.marks;
-                marks.add(CoverageMark::CheckpointAwaitedSpace);
+                marks.add(Mark::CheckpointAwaitedSpace);
             }
             Input::Purged { index } => {
                 if let Some(start) = self.storages[node_index].running_mut().purge.take() {

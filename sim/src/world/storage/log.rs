@@ -70,12 +70,11 @@ impl Auditor<'_> {
     /// Sometimes has the volume copy itself in the middle of `job`. Returns the audit's draw.
     pub(super) fn plan_log_audit(&self, node_index: usize, job: &WalJob) -> Draw {
         let stream = AUDIT_STREAM | node_index as u64;
-        let mut draw = self.ctx.draw(Purpose::POWER_CUT_CHECK, stream, job.number);
+        let mut draw = self.ctx.draw(Purpose::PowerCutCheck, stream, job.number);
         // A plain job is a write and a sync. Others also change segments, or install a snapshot.
         let (percent, changes) = if job.writes.iter().any(|write| write.install.is_some()) {
             (100, draw.below(24))
-        } else if job.replaces || job.trims.0 > 0 || self.ctx.options.power_cut_interval().is_none()
-        {
+        } else if job.replaces || job.trims > 0 || self.ctx.options.power_cut_interval().is_none() {
             (20, 1 + draw.skewed(2))
         } else {
             (2, 1 + draw.skewed(2))

@@ -39,10 +39,9 @@ use quorate_storage::workers::{Policies, Workers};
 
 use crate::check::{Checks, Violation, ensure};
 use crate::env::file_system::{AMPLE_BYTES, FileKind, Fullness, SimFileSystem};
-use crate::faults::id::FaultId;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
 use crate::world::cluster::transfers::transfer_limits;
@@ -188,7 +187,7 @@ impl Storages {
             let created = layout.create(wal, draw.next_u64());
             (created.and_then(|_| layout.finish_formatting()))
                 .expect("an empty volume takes a member");
-            if draw.percent(options.intensities().level(FaultId::SMALL_VOLUME) * 2 / 3) {
+            if draw.percent(options.intensities.of(Fault::SMALL_VOLUME) * 2 / 3) {
                 let fixed = 5 * wal.segment_bytes + 2 * RESERVE_BYTES;
                 storage
                     .files
@@ -260,8 +259,8 @@ impl Storages {
         draw: &mut Draw,
         seed: u64,
     ) -> Result<Recovery, Violation> {
-        if ctx.faults.intensity(FaultId::SMALL_VOLUME) > 0 {
-            ctx.faults.counters.record(FaultId::SMALL_VOLUME);
+        if ctx.faults.intensity(Fault::SMALL_VOLUME) > 0 {
+            ctx.faults.counters.count(Fault::SMALL_VOLUME);
         }
         self.current(ctx, node_index);
         if draw.percent(ctx.faults.scale(Fault::CRASH_IN_RECOVERY, 60)) {
@@ -273,7 +272,7 @@ impl Storages {
         if !self[node_index].damage.is_empty() {
             let storage = &self[node_index];
             let has_lost = self.undo_fatal_damage(node_index, &storage.files, &storage.damage)?;
-            checks.cover_if(has_lost, CoverageMark::StartedWithoutHistory);
+            checks.cover_if(has_lost, Mark::StartedWithoutHistory);
         }
         let full = std::io::ErrorKind::StorageFull;
         let (storage, count) = (
@@ -477,7 +476,7 @@ impl DerefMut for Storages {
 /// Production's limits, lowered so that short runs with small values reach all paths.
 fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
     let (usual, timeout_max) = (Limits::default(), options.election_timeout_max());
-    let has_damage = options.intensities().level(FaultId::CORRUPT_FILE) > 0;
+    let has_damage = options.intensities.of(Fault::CORRUPT_FILE) > 0;
     // `draw` differs between the nodes, whereas this gives all of them the same numbers.
     let mut shared = seed.draw(Purpose::Options, STREAM, u64::MAX);
     Limits {

@@ -19,7 +19,7 @@ use crate::env::file_system::FileKind;
 use crate::env::tables::Rows;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::{Draw, Purpose};
 use crate::trace::event::Event;
 use crate::world::cluster::transfers::SnapshotIo;
@@ -208,7 +208,7 @@ impl SnapshotIo<'_> {
                     || format!("n{node_index} is sent the slice {}, which it has", file.id),
                 )?;
                 self.checks
-                    .cover_if(length != file.bytes, CoverageMark::PackedSliceReused);
+                    .cover_if(length != file.bytes, Mark::PackedSliceReused);
             }
         }
         Ok(())

@@ -22,9 +22,9 @@ use super::{SessionEvent, Tasks, bursts};
 use crate::check::consistency::linearizability::Invocation;
 use crate::check::session::Submission;
 use crate::check::{Verdict, Violation};
-use crate::faults::id::FaultId;
+use crate::faults::kind::Fault;
 use crate::make::command;
-use crate::marks::CoverageMark;
+use crate::marks::Mark;
 use crate::rng::Draw;
 use crate::workload::tenants::{TenantCall, rule_edit};
 use crowd::Budget;
@@ -119,7 +119,7 @@ impl Server {
 
 impl Tasks<'_> {
     pub(super) fn schedule_tenants(&mut self) {
-        if self.ctx.options.intensities().level(FaultId::TENANTS) > 0 {
+        if self.ctx.options.intensities.of(Fault::TENANTS) > 0 {
             self.schedule_session(self.ctx.now + TICK, SessionEvent::Tenants);
         }
     }
@@ -132,7 +132,7 @@ impl Tasks<'_> {
         let now = self.nodes[node_index].clock.read(self.ctx.now);
         let is_first = self.sessions.servers.is_empty();
         if !self.sessions.servers.contains_key(&node_index) {
-            self.ctx.faults.counters.record(FaultId::TENANTS);
+            self.ctx.faults.counters.count(Fault::TENANTS);
             let server = Server {
                 link: self.new_link(node_index, draw).1,
                 budget: Budget::new(now, draw),
@@ -148,10 +148,7 @@ impl Tasks<'_> {
         }
         let server = (self.sessions.servers.get_mut(&node_index)).expect("it was just started");
         let verdict = server.tick(now, self.nodes.replica(node_index).store(), draw);
-        (self.checks).cover_if(
-            server.has_canceled_waiter,
-            CoverageMark::WaitingWriteCanceled,
-        );
+        (self.checks).cover_if(server.has_canceled_waiter, Mark::WaitingWriteCanceled);
         // The drill shares nothing with the members, so a few of them in a run are enough.
         if is_first && self.checks.is_enabled() {
             bursts::run(draw)?;
