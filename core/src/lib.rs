@@ -151,7 +151,6 @@ extern crate std;
 
 mod bootstrap;
 pub mod codec;
-mod compat;
 mod config;
 mod encoding;
 pub mod hash_check;
@@ -187,16 +186,3 @@ pub use protocol::{EndReason, Failover, HardState, PeerFault, RequestError, Writ
 pub use replica::{AutoCompaction, Policy, Queues, RecoveredState, Replica};
 pub use thresholds::Thresholds;
 pub use time::{ClusterTime, Duration, Instant};
-
-// The released predecessors of `replica::Input` and `replica::Output`.
-#[doc(hidden)]
-pub use compat::{Input, Output};
-
-// The names of the first releases.
-#[doc(hidden)]
-pub use {
-    Bootstrap as Birth, BootstrapInput as BirthInput, BootstrapOutput as BirthOutput,
-    BootstrapRecord as BirthRecord, BootstrapState as BirthState,
-    InitialClusterError as BirthError, MemberIdentity as Founder, RecoveredState as Opening,
-    V2Index as Revision,
-};

@@ -4,6 +4,7 @@
 //! each [`Output`] from [`Replica::poll_output`]. Nothing else changes a replica. The
 //! [crate's documentation](crate) has an example.
 
+mod apply;
 mod budget;
 mod builder;
 mod checkpoint;
@@ -68,20 +69,16 @@ use read_index::Rounds;
 use reads::Read;
 pub use reply::{Reply, ReplyBody};
 pub use requests::RequestOptions;
-use requests::{Proposal, Requests};
+use requests::Requests;
 use v3::V3State;
 
 use crate::config::Config;
 use crate::ids::{Index, LogId, NodeId, RequestId, WatchId, WriteSeq};
-use crate::membership::{
-    BootstrapRecord, ClusterFormat, ClusterOptions, ClusterSecret, Membership,
-};
+use crate::membership::BootstrapRecord;
 use crate::protocol::{HardState, PeerMessage, RequestError};
-use crate::raft::{Entry, Payload, Raft, RaftOpening, RaftOutput, Status};
-use crate::rng::Rng;
+use crate::raft::{Entry, Raft, RaftOutput, Status};
 use crate::store::{Header, HistoryRequest, SliceId, Store, StoreError, WatchOutput, Watches};
 use crate::time::{ClusterTime, Instant};
-use crate::work;
 
 /// The recovered state from which a replica starts.
 #[derive(Clone, Debug)]
@@ -137,9 +134,9 @@ pub struct Replica {
     cluster: ClusterView,
     member_requests: MemberRequests,
     coordinator: Coordinator,
-    pub(crate) raft: Raft,
-    pub(crate) store: Store,
-    pub(crate) watches: Watches,
+    raft: Raft,
+    store: Store,
+    watches: Watches,
     /// The response header from when each v2 watch was opened, kept until its first output.
     watch_headers: BTreeMap<WatchId, Header>,
     requests: Requests,
@@ -147,8 +144,6 @@ pub struct Replica {
     memory: MemoryPlan,
     budget: Budget,
     v3: V3State,
-    /// Results that the compatibility interface returns separately from their replies.
-    pub(crate) unclaimed: BTreeMap<RequestId, ReplyBody>,
     forwards: Forwards,
     rounds: Rounds,
     expiry: Expiry,
@@ -174,117 +169,6 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Opens an initial member that stays in cluster format 1, and has an empty [`Policy`]. For
-    /// production's behavior, use [`Self::builder`].
-    ///
-    /// # Panics
-    /// If `recovered` is inconsistent. Recovery must refuse such a data directory.
-    #[must_use]
-    pub fn new(config: Config, recovered: RecoveredState, now: Instant) -> Self {
-        let mut options = ClusterOptions::new(ClusterSecret([0; 32]));
-        options.format_max = ClusterFormat::V1;
-        Self::with_cluster(config, recovered, options, now)
-    }
-
-    /// Opens a member with an empty [`Policy`]. For production's behavior, use [`Self::builder`].
-    ///
-    /// # Panics
-    /// If `recovered` contradicts itself, or neither it nor the ticket names this member.
-    #[must_use]
-    pub fn with_cluster(
-        config: Config,
-        recovered: RecoveredState,
-        options: ClusterOptions,
-        now: Instant,
-    ) -> Self {
-        config.check();
-        let RecoveredState {
-            birth: bootstrap,
-            node,
-            hard_state,
-            store,
-            log_start,
-            entries,
-            persisted,
-            held,
-            seed,
-        } = recovered;
-        // The log may start before the last applied entry, so the store's clock can be too late.
-        let start_stamp = entries
-            .first()
-            .map_or(store.clock(), |entry| entry.stamp.min(store.clock()));
-        let applied = Membership::applied(&bootstrap, &store);
-        let joined = options.ticket.iter().map(|ticket| &ticket.membership);
-        let known = joined
-            .chain([&applied])
-            .flat_map(|known| known.identities());
-        let initial = bootstrap.nodes().map(|(id, member)| (id, member.disk));
-        let disks = initial.chain(known.map(|(id, identity)| (id, identity.disk)));
-        let raft = Raft::open(
-            &config,
-            RaftOpening {
-                id: node,
-                birth: bootstrap.hash(),
-                disks: disks.collect(),
-                configuration: applied.configuration().clone(),
-                hard_state,
-                log_start,
-                start_stamp,
-                entries,
-                applied: store.applied(),
-                persisted,
-                held,
-                seed,
-            },
-            applied.clone(),
-            store.applied().index,
-            now,
-        );
-        // Raft uses `seed` itself, so derive an independent stream.
-        let mut rng = Rng::new(!seed);
-        let mut replica = Self {
-            forwards: Forwards::new(&config, rng.next_u64()),
-            rounds: Rounds::new(rng.next_u64(), config.election_timeout),
-            member_requests: MemberRequests::new(rng),
-            coordinator: Coordinator::default(),
-            cluster: ClusterView::new(bootstrap, options, applied, now + config.election_timeout),
-            received_snapshot: None,
-            drain_until: None,
-            fitness: Fitness::default(),
-            announced: priority::Announced::default(),
-            expiry: Expiry::new(&config, now),
-            schedule: Schedule::new(&config, now),
-            purger: Purger::default(),
-            closer: lost_slice::SliceCloser::default(),
-            withdrawal: withdrawal::Withdrawal::default(),
-            watches: Watches::new(
-                config.watches_max,
-                config.watch_scan_max,
-                config.cold_slices_max,
-                &store,
-            ),
-            watch_headers: BTreeMap::new(),
-            requests: Requests::default(),
-            policy: Policy::default(),
-            memory: MemoryPlan::new(&config, &Policy::default(), 0),
-            budget: Budget::default(),
-            v3: V3State::new(seed.rotate_left(32)),
-            unclaimed: BTreeMap::new(),
-            checkpointed: store.applied(),
-            trimmed: log_start.index.next(),
-            reported_time: ClusterTime::ZERO,
-            stopping: false,
-            outbox: VecDeque::new(),
-            notifying_at: None,
-            config,
-            raft,
-            store,
-        };
-        replica.on_membership_applied(now);
-        (replica.expiry).limit_clock(now, &mut replica.raft, &replica.store);
-        replica
-    }
-
     /// Processes one input. It never fails: a request that cannot be served gets an error reply.
     pub fn handle_input(&mut self, now: Instant, input: Input) {
         self.handle_input_for(now, input, RequestOptions::default());
@@ -458,7 +342,7 @@ impl Replica {
         (!garbage.is_empty()).then_some(Output::Free(garbage))
     }
 
-    pub(crate) fn poll_action(&mut self, now: Instant) -> Option<Output> {
+    fn poll_action(&mut self, now: Instant) -> Option<Output> {
         self.begin_step_if_clock_moved(now);
         self.expiry.limit_clock(now, &mut self.raft, &self.store);
         loop {
@@ -696,145 +580,6 @@ impl Replica {
             }
         }
         None
-    }
-
-    /// Applies committed entries until the step must end.
-    fn apply_batch(&mut self, now: Instant, entries: &[Entry]) {
-        for entry in entries {
-            let live_bytes = self.store.live_bytes();
-            let (had_begun, had_backlog) = (self.store.is_mid_entry(), self.store.has_backlog());
-            if !had_begun {
-                // This must precede `prepare`, which may already grant a v3 lease and so start a
-                // TTL.
-                self.forget_stale_time();
-            }
-            if !self.store.work.has_budget() || self.store.is_outpacing_history() {
-                return self.raft.pause_delivery();
-            }
-            let is_ready = self.store.prepare(entry);
-            self.schedule
-                .freed(live_bytes.saturating_sub(self.store.live_bytes()));
-            if !is_ready {
-                return self.raft.pause_delivery();
-            }
-            self.apply(now, entry);
-            // This entry took several steps. Serve the reads that waited for it before the next
-            // entry blocks them again.
-            if had_begun && self.requests.reads() > 0 {
-                return self.raft.pause_delivery();
-            }
-            if self.pause_after_backlog(had_backlog) {
-                return;
-            }
-        }
-    }
-
-    /// If the store has just finished its backlog, pauses the apply loop for the rest of this step.
-    /// Returns whether it paused, which it does only if entries are waiting. Checkpoints, backups,
-    /// hash checks and reads of past revisions need a complete store, and would never see one if
-    /// the next large operation began at once.
-    fn pause_after_backlog(&mut self, had_backlog: bool) -> bool {
-        let pauses = had_backlog && !self.store.has_backlog() && self.has_unapplied_entries();
-        if pauses {
-            self.raft.pause_delivery();
-        }
-        pauses
-    }
-
-    fn has_unapplied_entries(&self) -> bool {
-        self.raft.committed() > self.store.applied().index
-    }
-
-    /// Whether a membership in the log may be waiting for the next step. Other entries do not hold
-    /// up membership changes, because under overload some always wait.
-    fn is_membership_deferred(&self) -> bool {
-        self.raft.is_delivery_paused() && self.raft.unapplied_memberships().next().is_some()
-    }
-
-    fn apply(&mut self, now: Instant, entry: &Entry) {
-        let before = self.store.applied();
-        assert_eq!(
-            entry.id.index,
-            before.index.next(),
-            "applying {} after {before}",
-            entry.id
-        );
-        let proposal = self.requests.committed(entry.id);
-        for Proposal { request, command } in self.requests.superseded(entry.id) {
-            self.propose_again(request, command, before.index);
-        }
-        let (live_bytes, open_bytes) = (self.store.live_bytes(), self.store.open_slice_bytes());
-        let result = match &entry.payload {
-            Payload::Command(command) => {
-                let result = self.store.apply(entry.id, entry.stamp, command);
-                let outcome = self.store.take_v3();
-                result.map(|applied| match (outcome, applied.event) {
-                    (Some(outcome), _) => ReplyBody::V3(outcome),
-                    (None, event) => event.map_or(ReplyBody::Done, ReplyBody::Changed),
-                })
-            }
-            Payload::Expire { limit, until } => {
-                let expired = self.store.expire(entry.id, entry.stamp, *limit, *until);
-                self.expiry.applied(now, expired, &self.raft, &self.store);
-                Ok(ReplyBody::Done)
-            }
-            Payload::Empty
-            | Payload::Renew { .. }
-            | Payload::Configuration(_)
-            | Payload::Membership(_) => {
-                self.store.replay(entry);
-                Ok(ReplyBody::Done)
-            }
-        };
-        self.raft.applied(entry.id);
-        self.expiry.on_progress(now, &mut self.raft, &self.store);
-        if entry.payload.configuration().is_some() {
-            self.on_membership_applied(now);
-        }
-        let weight = entry.weight();
-        self.store.work.add(work::of_bytes(weight));
-        self.schedule.applied(now, weight);
-        if self.policy.scales_checkpoints {
-            self.schedule.scale_to(self.store.row_bytes());
-        }
-        // The open slice shrinks when a new one begins.
-        if self.store.open_slice_bytes() < open_bytes {
-            self.schedule.on_slice_closed();
-        }
-        self.schedule
-            .freed(live_bytes.saturating_sub(self.store.live_bytes()));
-        self.watches.applied(&self.store);
-        // TTLs from earlier terms are handled at this leader's first entry (`Payload::Renew`).
-        let is_own = self.raft.is_leader() && entry.id.term == self.raft.hard_state().term;
-        if is_own && entry.id.term > before.term {
-            let after = self.raft.cluster_time(now).since(entry.stamp);
-            // Keys must not expire early as counted from the client's response. Clients of
-            // inherited writes may wait at followers, which learn of the commit later, so allow
-            // twice this leader's commit delay.
-            self.expiry
-                .inherit_leases(self.store.last_lease(), after * 2);
-            self.expiry.term_start = entry.stamp;
-        }
-        let commit_delay = self.raft.take_commit_delay(now, entry);
-        if let Payload::Command(command) = &entry.payload {
-            if let (Some(granted), true) = (command.granted(), is_own) {
-                let mut delay = self.raft.cluster_time(now).since(entry.stamp);
-                if proposal.is_none() {
-                    // The forwarding member responds only when it learns of the commit.
-                    delay += commit_delay;
-                }
-                self.expiry.record_response(entry.stamp + granted, delay);
-                for deadline in self.store.renewed_deadlines(command) {
-                    self.expiry.record_response(deadline, delay);
-                }
-            }
-            if let Some(id) = &command.client {
-                self.reply_forwarded(now, id, &result);
-            }
-        }
-        if let Some(Proposal { request, .. }) = proposal {
-            self.reply_applied(now, request, result);
-        }
     }
 
     fn reply_applied(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use arbitrary::{Arbitrary, Result, Unstructured};
 use quorate_core::raft::Configuration;
 use quorate_core::store::{
-    Applied, Changes, Command, Filter, HistoryLost, Path, SliceId, Store, WatchOutput, Watches,
+    Changes, Command, Event, Filter, HistoryLost, Path, SliceId, Store, WatchOutput, Watches,
 };
 use quorate_core::{ClusterTime, LogId, Term, V2Index, WatchId};
 use quorate_core_testing::Checkpoint;
@@ -325,13 +325,16 @@ impl Harness {
     }
 }
 
-type Outcome = std::result::Result<Option<Applied>, String>;
+/// For a command: its event, the v2 index after it, and whether it was a retry.
+type Outcome = std::result::Result<Option<(Option<Arc<Event>>, V2Index, bool)>, String>;
 
 fn apply(store: &mut Store, id: LogId, stamp: ClusterTime, entry: &Entry) -> Outcome {
     match entry {
         Entry::Command(command) => {
             let applied = store.apply(id, stamp, command);
-            return applied.map(Some).map_err(|error| format!("{error:?}"));
+            return applied
+                .map(|it| Some((it.event, it.revision, it.replay)))
+                .map_err(|error| format!("{error:?}"));
         }
         Entry::Retry => unreachable!("a retry is replaced by its command"),
         Entry::Expire { limit, lag_nanos } => {

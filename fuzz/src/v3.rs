@@ -126,10 +126,8 @@ impl Harness {
         while !self.batched.prepare(&entry) {
             self.batched.work_off_backlog(|_| {});
         }
-        let [reply, batched_reply] = [&mut self.store, &mut self.batched].map(|store| {
-            store.replay(&entry);
-            store.take_v3().map(evaluate)
-        });
+        let [reply, batched_reply] =
+            [&mut self.store, &mut self.batched].map(|store| store.replay(&entry).map(evaluate));
         assert_eq!(reply, batched_reply);
 
         let all = Request::Kv(Op::Range(KeyRange::all().into()));

@@ -1,8 +1,8 @@
 //! The data that Raft, the store and the log share: commands, entries, peer messages and errors.
 //!
 //! postcard encodes enum variants by position, so the order of variants is part of the stored
-//! formats. The exhaustive enums here are released and cannot gain variants. New kinds go into
-//! these instead, and may be used once the cluster format that introduces them is active:
+//! formats. New kinds go into these enums, and may be used once the cluster format that
+//! introduces them is active:
 //!
 //! | New kind of | Add a variant to |
 //! |---|---|

@@ -1,10 +1,27 @@
 //! Starts a replica with production's settings.
 
-use super::{Input, Policy, RecoveredState, Replica};
+use alloc::collections::{BTreeMap, VecDeque};
+
+use super::budget::Budget;
+use super::checkpoint::Schedule;
+use super::cluster::ClusterView;
+use super::coordinator::Coordinator;
+use super::expiry::Expiry;
+use super::forward::Forwards;
+use super::impairment::Fitness;
+use super::member_requests::MemberRequests;
+use super::purge::Purger;
+use super::read_index::Rounds;
+use super::requests::Requests;
+use super::v3::V3State;
+use super::{Input, MemoryPlan, Policy, RecoveredState, Replica, lost_slice, priority, withdrawal};
 use crate::config::Config;
 use crate::ids::Index;
-use crate::membership::ClusterOptions;
-use crate::time::Instant;
+use crate::membership::{ClusterOptions, Membership};
+use crate::raft::{Raft, RaftOpening};
+use crate::rng::Rng;
+use crate::store::Watches;
+use crate::time::{ClusterTime, Instant};
 
 /// The settings of a [`Replica`] that has yet to start. Each default is that of the server.
 #[derive(Clone, Debug)]
@@ -57,11 +74,107 @@ impl ReplicaBuilder {
     #[must_use]
     pub fn start(self, now: Instant) -> Replica {
         let policy = (self.policy).unwrap_or_else(|| Policy::production(&self.config, 0));
-        let mut replica = Replica::with_cluster(self.config, self.recovered, self.options, now);
+        let mut replica = Replica::open(self.config, self.recovered, self.options, now);
         replica.handle_input(now, Input::SetPolicy(policy));
         if let Some(index) = self.purged {
             replica.handle_input(now, Input::Purged { index });
         }
+        replica
+    }
+}
+
+impl Replica {
+    /// Opens a member, which has yet to get its policy.
+    fn open(
+        config: Config,
+        recovered: RecoveredState,
+        options: ClusterOptions,
+        now: Instant,
+    ) -> Self {
+        config.check();
+        let RecoveredState {
+            birth: bootstrap,
+            node,
+            hard_state,
+            store,
+            log_start,
+            entries,
+            persisted,
+            held,
+            seed,
+        } = recovered;
+        // The log may start before the last applied entry, so the store's clock can be too late.
+        let start_stamp = entries
+            .first()
+            .map_or(store.clock(), |entry| entry.stamp.min(store.clock()));
+        let applied = Membership::applied(&bootstrap, &store);
+        let joined = options.ticket.iter().map(|ticket| &ticket.membership);
+        let known = joined
+            .chain([&applied])
+            .flat_map(|known| known.identities());
+        let initial = bootstrap.nodes().map(|(id, member)| (id, member.disk));
+        let disks = initial.chain(known.map(|(id, identity)| (id, identity.disk)));
+        let raft = Raft::open(
+            &config,
+            RaftOpening {
+                id: node,
+                birth: bootstrap.hash(),
+                disks: disks.collect(),
+                configuration: applied.configuration().clone(),
+                hard_state,
+                log_start,
+                start_stamp,
+                entries,
+                applied: store.applied(),
+                persisted,
+                held,
+                seed,
+            },
+            applied.clone(),
+            store.applied().index,
+            now,
+        );
+        // Raft uses `seed` itself, so derive an independent stream.
+        let mut rng = Rng::new(!seed);
+        let mut replica = Self {
+            forwards: Forwards::new(&config, rng.next_u64()),
+            rounds: Rounds::new(rng.next_u64(), config.election_timeout),
+            member_requests: MemberRequests::new(rng),
+            coordinator: Coordinator::default(),
+            cluster: ClusterView::new(bootstrap, options, applied, now + config.election_timeout),
+            received_snapshot: None,
+            drain_until: None,
+            fitness: Fitness::default(),
+            announced: priority::Announced::default(),
+            expiry: Expiry::new(&config, now),
+            schedule: Schedule::new(&config, now),
+            purger: Purger::default(),
+            closer: lost_slice::SliceCloser::default(),
+            withdrawal: withdrawal::Withdrawal::default(),
+            watches: Watches::new(
+                config.watches_max,
+                config.watch_scan_max,
+                config.cold_slices_max,
+                &store,
+            ),
+            watch_headers: BTreeMap::new(),
+            requests: Requests::default(),
+            policy: Policy::default(),
+            memory: MemoryPlan::new(&config, &Policy::default(), 0),
+            budget: Budget::default(),
+            v3: V3State::new(seed.rotate_left(32)),
+            checkpointed: store.applied(),
+            trimmed: log_start.index.next(),
+            reported_time: ClusterTime::ZERO,
+            stopping: false,
+            outbox: VecDeque::new(),
+            notifying_at: None,
+            config,
+            raft,
+            store,
+        };
+        replica.on_membership_applied(now);
+        (replica.expiry).limit_clock(now, &mut replica.raft, &replica.store);
         replica
     }
 }

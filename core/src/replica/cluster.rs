@@ -84,7 +84,7 @@ impl Replica {
         })
     }
 
-    pub(crate) fn on_peer_connected(
+    pub(super) fn on_peer_connected(
         &mut self,
         peer: NodeId,
         disk: DiskId,
@@ -150,7 +150,7 @@ impl Replica {
         self.raft.is_quorum_full()
     }
 
-    pub(crate) fn start_transfer(&mut self, now: Instant, to: NodeId) -> Result<(), RequestError> {
+    pub(super) fn start_transfer(&mut self, now: Instant, to: NodeId) -> Result<(), RequestError> {
         if !self.raft.is_leader() {
             let leader = self.raft.leader();
             return Err(RequestError::NotLeader { leader });

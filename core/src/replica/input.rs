@@ -24,7 +24,7 @@ use crate::wal::LogPurge;
 // their meaning, and those that return data from an output. `InputKind` has them all.
 #[expect(
     clippy::large_enum_variant,
-    reason = "`SetPolicy` is released without a box"
+    reason = "an input is handled at once, so a box for the rare `SetPolicy` would save nothing"
 )]
 pub enum Input {
     /// The clock has reached [`Replica::deadline`](super::Replica::deadline). Harmless at any time.

@@ -55,7 +55,7 @@ impl MemberRequests {
 }
 
 impl Replica {
-    pub(crate) fn on_change(&mut self, now: Instant, request: RequestId, change: MembershipChange) {
+    pub(super) fn on_change(&mut self, now: Instant, request: RequestId, change: MembershipChange) {
         if self.stopping || self.is_removed() {
             return self.reply(request, Err(RequestError::Stopping));
         }

@@ -49,10 +49,6 @@ pub struct Policy {
     /// Large events use more watch credit, which the driver must return: see
     /// [`Event::credits`](crate::store::Event::credits).
     pub watch_credit_bytes: Option<NonZeroUsize>,
-    /// Affects only the [`Output`](crate::Output) of the first releases: its replies omit a
-    /// directory's children, and the driver must call [`Replica::take_listing`] for each.
-    #[doc(hidden)]
-    pub lazy_listings: bool,
     /// As the leader of a new cluster, use up v2 indexes 1 and 2 before any client write.
     pub reserve_first_indexes: bool,
     /// A follower whose disk becomes full writes this many more bytes of new data, to reach the
@@ -137,7 +133,7 @@ impl Policy {
 }
 
 impl Replica {
-    pub(crate) fn on_policy(&mut self, mut policy: Policy) {
+    pub(super) fn on_policy(&mut self, mut policy: Policy) {
         policy.thresholds = policy.thresholds.usable();
         self.store.thresholds = policy.thresholds;
         self.raft.thresholds = policy.thresholds;
@@ -176,14 +172,14 @@ impl Replica {
     }
 
     /// Adds the next part of a large removal to history.
-    pub(crate) fn record_backlog(&mut self) {
+    pub(super) fn record_backlog(&mut self) {
         self.store
             .work_off_backlog(|store| self.watches.applied(store));
         // History has its own budget, so that entries need not wait for it.
         self.store.work.begin_step(self.step_budget());
     }
 
-    pub(crate) const fn on_disk_pressure(&mut self, is_short: bool) {
+    pub(super) const fn on_disk_pressure(&mut self, is_short: bool) {
         self.schedule.set_disk_pressure(is_short);
     }
 

@@ -77,7 +77,6 @@ impl Replica {
 
     /// Measures the bytes that [`view_bytes_max`](crate::Thresholds::view_bytes_max) limits. It
     /// visits every key of every cached view, so only the simulator calls it.
-    #[doc(hidden)]
     #[must_use]
     pub fn measure_cached_views(&self) -> u64 {
         self.v3.views.measure(&self.store)

@@ -21,7 +21,6 @@
 
 mod admission;
 mod authorization;
-mod compat;
 mod contender;
 mod delivery;
 mod observer;
@@ -40,10 +39,6 @@ pub use admission::{
     RATE_MIN, Rates, Reservation, RuleCounts, Vacancy, WAIT_MAX, WaitId, WriteWeight,
 };
 pub use authorization::{Authorization, Completion, Step};
-#[doc(hidden)]
-pub use compat::memory_budget::{Class, Holder, MemoryBudget};
-#[doc(hidden)]
-pub use compat::stream_limit::StreamLimit;
 pub use contender::{Contender, ContenderStep};
 pub use delivery::{Credit, Outbox, Pacer};
 pub use observer::{Observer, ObserverStep};

@@ -104,22 +104,13 @@ impl Reclaimer {
     /// Selects the least history to evict so that the headroom, `checkpoint` and a compaction fit.
     /// `stored` are the slices of the previous checkpoint. The new checkpoint's own slices are
     /// evicted last.
-    pub fn make_room(
-        &mut self,
-        usage: Usage,
-        stored: &[Arc<SliceInfo>],
-        checkpoint: Option<&Changes>,
-    ) -> Option<Eviction> {
-        self.make_room_with(usage, stored, checkpoint, &|slice| slice.bytes)
-    }
-
-    /// Like [`make_room`](Self::make_room), for slices that share their values with each other and
-    /// with the live keys. `freed_by` is the space that evicting a slice frees after the older
-    /// ones.
+    ///
+    /// Slices share their values with each other and with the live keys, so `freed_by` gives the
+    /// space that evicting a slice frees after the older ones.
     ///
     /// History that takes hardly any space of its own is evicted only if that ends the shortage, or
     /// if the disk is full.
-    pub fn make_room_with(
+    pub fn make_room(
         &mut self,
         usage: Usage,
         stored: &[Arc<SliceInfo>],

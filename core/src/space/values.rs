@@ -67,14 +67,6 @@ impl ValueUsage {
         if cheap > known { cheap } else { known }
     }
 
-    /// Whether outgoing snapshots must be aborted, if no collection can run while one is sent. That
-    /// happens once the garbage exceeds the free space, which is still enough to collect it.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn aborts_snapshots(&self) -> bool {
-        self.collectable_bytes() > self.available_bytes
-    }
-
     /// Whether outgoing snapshots must be aborted, because the disk is short of space even without
     /// history, and the values that only they need exceed the free space.
     #[must_use]
@@ -263,9 +255,6 @@ mod tests {
         assert!(usage.needs_pinned_space(true) && !usage.needs_pinned_space(false));
         usage.pinned_bytes = MIB;
         assert!(!usage.needs_pinned_space(true));
-        assert!(usage.aborts_snapshots());
-        usage.available_bytes = 1000 * MIB;
-        assert!(!usage.aborts_snapshots());
     }
 
     #[test]

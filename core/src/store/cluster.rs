@@ -75,12 +75,12 @@ impl Store {
         self.finish();
     }
 
-    /// Applies an entry of any kind and discards its result.
-    pub fn replay(&mut self, entry: &Entry) {
+    /// Applies an entry of any kind. Returns the outcome of a v3 request that was not refused.
+    pub fn replay(&mut self, entry: &Entry) -> Option<super::v3::Outcome> {
         let Entry { id, stamp, .. } = *entry;
         match &entry.payload {
             Payload::Empty => self.skip(id, stamp),
-            Payload::Command(command) => drop(self.apply(id, stamp, command)),
+            Payload::Command(command) => return self.apply(id, stamp, command).ok()?.outcome,
             Payload::Expire { limit, until } => {
                 self.expire(id, stamp, *limit, *until);
             }
@@ -88,6 +88,7 @@ impl Store {
             Payload::Renew { since } => self.grant_anew(id, stamp, *since),
             Payload::Membership(membership) => self.set_membership(id, stamp, membership),
         }
+        None
     }
 
     /// Forgets all members and the cluster secret, so that a cluster with a new bootstrap record

@@ -198,16 +198,6 @@ impl Loader {
         self.add(row)
     }
 
-    /// Like [`add_without_values`](Self::add_without_values), for a row of the original length.
-    #[doc(hidden)]
-    pub fn add_lost(&mut self, row: DecodedRow) -> Result<(), LoadError> {
-        let row_bytes = match &row.0 {
-            Decoded::Key { .. } => 0,
-            Decoded::Other(_, row) => row.encode().len(),
-        };
-        self.add_without_values(row, row_bytes as u64)
-    }
-
     /// Builds and verifies the store.
     ///
     /// # Errors

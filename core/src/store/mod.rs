@@ -81,9 +81,6 @@ pub use tag::RevisionTag;
 pub use watch::{Filter, WatchOutput};
 pub use watches::{HistoryRequest, HistoryResponse, KeyVisitor, Watches};
 
-#[doc(hidden)]
-pub use CachedResponse as Answer;
-
 pub use crate::protocol::{
     Append, AuthEdit, ClientRequest, Command, Compare, Content, Delete, Grant, GuardedWrite,
     Header, Operation, Path, Publish, Put, Refusal, Role, Scope, Settings, StoreError, User, Value,
@@ -105,10 +102,12 @@ use tombstones::Tombstones;
 use tracker::ChangeTracker;
 
 /// The result of a command that was not refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Applied {
     /// The resulting v2 event, if any, which is the response to the client.
     pub event: Option<Arc<Event>>,
+    /// The outcome, if the command was a v3 request.
+    pub outcome: Option<v3::Outcome>,
     /// The v2 index after the command.
     pub revision: V2Index,
     /// Whether the command was a retry. If so, this is the stored response, and only its retention
@@ -431,7 +430,6 @@ impl Store {
         self.backlog.recorded_v3 = self.recorded_v3_revision();
         self.backlog.nodes_before = self.node_count();
         self.v3.before = self.v3.revision;
-        self.v3.outcome = None;
     }
 
     /// Ends every entry: enforces the limits on history and on stored responses.
@@ -454,6 +452,7 @@ impl Store {
             CacheLookup::Expired => Err(self.refusal(Refusal::Expired)),
             CacheLookup::Answered(response) => response.outcome.clone().map(|event| Applied {
                 event,
+                outcome: None,
                 revision: response.revision,
                 replay: true,
             }),
@@ -544,6 +543,7 @@ impl Store {
     fn done(&self, event: Option<Arc<Event>>) -> Applied {
         Applied {
             event,
+            outcome: None,
             revision: self.v2_index,
             replay: false,
         }

@@ -49,7 +49,3 @@ pub use recover::{Damage, Recovered, Torn};
 pub use scrub::Scrub;
 pub use tail::{LogMismatch, Tail};
 pub use writer::{LogPurge, Wal, WalLimits};
-
-// The names of the first releases.
-#[doc(hidden)]
-pub use {LogMismatch as Misfit, metadata_file as small};

@@ -104,7 +104,7 @@ fn a_short_disk_loses_its_oldest_history_before_compaction_pauses() {
         let (mut reclaimer, usage) = small_disk(available);
         let sized = slices.iter().map(|it| SliceInfo { bytes: 20, ..**it });
         let stored = Vec::from_iter(sized.map(Arc::new));
-        let eviction = reclaimer.make_room(usage, &stored, None);
+        let eviction = reclaimer.make_room(usage, &stored, None, &|slice| slice.bytes);
         let evicted = eviction.map_or(Vec::new(), |it| it.slices);
         assert_eq!(evicted, stored[..count], "{available}");
         assert_eq!(reclaimer.is_under_pressure(), has_pressure, "{available}");
@@ -127,7 +127,7 @@ fn short_tables_are_rewritten_once_if_a_copy_fits_and_frees_enough() {
     ] {
         let (mut reclaimer, usage) = small_disk(available);
         for expected in [rewrites, false] {
-            reclaimer.make_room(usage, &[], None);
+            reclaimer.make_room(usage, &[], None, &|slice| slice.bytes);
             let decision = reclaimer.should_rewrite(live, || Some(usage));
             assert_eq!(decision, expected, "{live} live bytes, {available} free");
         }
@@ -155,7 +155,7 @@ fn a_checkpoint_leaves_space_for_the_log_while_a_collection_runs() {
         let mut usage = Usage::default();
         (usage.total_bytes, usage.available_bytes) = (total * MIB, available * MIB);
         let mut reclaimer = Reclaimer::new(limits);
-        reclaimer.make_room(usage, &[], Some(&checkpoint));
+        reclaimer.make_room(usage, &[], Some(&checkpoint), &|slice| slice.bytes);
         let is_delayed = reclaimer.delays_checkpoint(usage.available_bytes, is_collecting);
         assert_eq!(is_delayed, waits, "{available} of {total} MiB");
     }

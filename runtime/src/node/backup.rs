@@ -117,7 +117,7 @@ impl Node {
         Ok(LogPage { frames, applied })
     }
 
-    /// A copy of the applied state, for [`Store::try_encode_redacted`]. It shares keys and values.
+    /// A copy of the applied state, for [`Store::encode_redacted`]. It shares keys and values.
     ///
     /// # Errors
     /// The member is overloaded or stopping.

@@ -1,6 +1,5 @@
 //! Recovers a member from its data directory.
 
-use quorate_core::Opening;
 use quorate_core::membership::{JoinTicket, Membership};
 use quorate_storage::recovery::{self, OpenFiles};
 
@@ -11,7 +10,7 @@ use crate::storage::directory::DataDir;
 use crate::storage::enrollment::Enrollment;
 
 pub(crate) struct RecoveredState {
-    pub(crate) opening: Opening,
+    pub(crate) opening: quorate_core::RecoveredState,
     pub(crate) membership: Membership,
     pub(crate) ticket: Option<JoinTicket>,
     pub(crate) files: OpenFiles,

@@ -57,7 +57,6 @@ impl Request {
     /// Whether a read may be served from this member's state without confirming it with the leader
     /// (ReadIndex). That needs at least one range, and all ranges to be serializable. A transaction
     /// with only comparisons is therefore linearizable.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_local(&self) -> bool {
         let Self::Kv(op) = self else {

@@ -456,7 +456,6 @@ impl<H: Clone, W> Admission<H, W> {
     }
 
     /// Asserts that each sum equals its parts. It visits every account, so only tests call it.
-    #[doc(hidden)]
     pub fn check_invariants(&self) {
         // The bytes and the number of the accounts of each connection, and of the connections of
         // each owner.

@@ -430,7 +430,6 @@ impl<W> Rates<W> {
 
     /// Asserts that each waiter is in one queue, and that each sum equals its parts. It visits
     /// every waiter, so only tests call it.
-    #[doc(hidden)]
     pub fn check_invariants(&self) {
         let deadlines = self.waiters.iter().map(|(&id, it)| (it.deadline, id));
         assert_eq!(self.deadlines, deadlines.collect(), "the deadlines");

@@ -17,27 +17,19 @@ impl Store {
     ///
     /// # Errors
     /// The store has a [lost slice](Self::lost_slice).
-    pub fn try_encode_redacted(
+    pub fn encode_redacted(
         &mut self,
     ) -> Result<impl Iterator<Item = (Vec<u8>, Vec<u8>)> + '_, HistoryLost> {
         self.finish_backlog();
-        match self.lost_slice() {
-            Some(_) => Err(HistoryLost),
-            None => Ok(self.encode_redacted()),
+        if self.lost_slice().is_some() {
+            return Err(HistoryLost);
         }
-    }
-
-    /// Like [`try_encode_redacted`](Self::try_encode_redacted), but leaves out lost events, so the
-    /// rows may not load.
-    #[doc(hidden)]
-    pub fn encode_redacted(&mut self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + '_ {
-        self.finish_backlog();
         self.replace_cluster(ClusterRow::detached(self.cluster_format()));
         if self.auth.token_secret().is_some() {
             let (blank, at) = (AuthEdit::TokenSecret(Value::default()), self.auth.changed());
             self.auth.change(&mut self.tracker, &[blank], at);
         }
-        self.rows(self.hash()).map(|(key, row)| (key.encode(), row))
+        Ok(self.rows(self.hash()).map(|(key, row)| (key.encode(), row)))
     }
 
     /// [`Store::hash`] without the rows that hold secrets. A member has the same value as a store

@@ -69,11 +69,6 @@ impl Store {
         self.v3.progress.suspended.is_some()
     }
 
-    /// The outcome of the last entry, if it was a v3 request for which `apply` returned `Ok`.
-    pub const fn take_v3(&mut self) -> Option<Outcome> {
-        self.v3.outcome.take()
-    }
-
     /// Does one step of the work of `entry`, which must be the next one applied. Returns `true` if
     /// the caller can now apply it quickly, and `false` if it must call this again in a later step.
     /// If the store does not divide work into steps, this does nothing and returns `true`.
@@ -239,8 +234,10 @@ impl Store {
             self.requests
                 .store_response(&mut self.tracker, RequestKey::of(request), response);
         }
-        self.v3.outcome = Some(outcome);
-        self.v3.progress.result = Some(Ok(self.done(None)));
+        self.v3.progress.result = Some(Ok(Applied {
+            outcome: Some(outcome),
+            ..self.done(None)
+        }));
         true
     }
 
@@ -250,14 +247,12 @@ impl Store {
         let request = command.client.as_ref();
         match request.map(|it| self.requests.admit(&mut self.tracker, it, entry, age)) {
             Some(CacheLookup::Expired) => Some(Err(self.refusal(Refusal::Expired))),
-            Some(CacheLookup::Answered(response)) => {
-                self.v3.outcome = Some(Outcome::from_stored(&response));
-                Some(Ok(Applied {
-                    event: None,
-                    revision: response.revision,
-                    replay: true,
-                }))
-            }
+            Some(CacheLookup::Answered(response)) => Some(Ok(Applied {
+                event: None,
+                outcome: Some(Outcome::from_stored(&response)),
+                revision: response.revision,
+                replay: true,
+            })),
             Some(CacheLookup::New) | None => {
                 let is_outdated = command.admitted.is_some_and(|at| at != self.auth.changed());
                 is_outdated.then(|| Err(self.refusal(Refusal::AuthChanged)))

@@ -59,7 +59,6 @@ pub(super) struct State {
     compacted: Option<V3Revision>,
     progress: apply::Progress,
     pub(super) purge: Option<Purge>,
-    pub(super) outcome: Option<Outcome>,
 }
 
 /// The table row that stores the v3 counters. Like the head row, it is built on demand.

@@ -66,6 +66,17 @@ impl Setup {
     }
 }
 
+/// Production's policy, without the parts that would disturb most scripts. Their own tests turn
+/// them on with [`Member::update_policy`].
+fn policy(config: &Config) -> Policy {
+    let mut policy = Policy::production(config, 0);
+    // Scripts count log entries and v2 indexes from 1.
+    policy.reserve_first_indexes = false;
+    // Scripts keep sending requests to members that are cut off.
+    policy.steps_aside = false;
+    policy
+}
+
 pub(super) fn bootstrap_record(size: u64) -> BootstrapRecord {
     let members = (1..=size).map(member_identity);
     BootstrapRecord::new("test".into(), members.collect())
@@ -120,7 +131,10 @@ impl Member {
         now: Instant,
     ) -> Self {
         let (bootstrap, disk) = (recovered.birth.clone(), Disk::holding(&recovered));
-        let replica = Replica::with_cluster(config.clone(), recovered, options.clone(), now);
+        let replica = Replica::builder(recovered, options.clone())
+            .config(config.clone())
+            .policy(policy(&config))
+            .start(now);
         Self {
             driver: Driver::new(replica, disk),
             now,

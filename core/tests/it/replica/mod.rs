@@ -3,7 +3,6 @@
 mod auth_revision;
 mod availability;
 mod checkpoints;
-mod compat;
 mod elections;
 mod expiry;
 mod follower_commit;

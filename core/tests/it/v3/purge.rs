@@ -40,7 +40,7 @@ impl TestStore {
             let row = DecodedRow::new(key, bytes, &mut Vec::new()).unwrap();
             let is_event = matches!(RowKey::decode(key), Some(RowKey::Event(_)));
             if is_event && bytes.windows(lost.len()).any(|window| window == lost) {
-                loader.add_lost(row).unwrap();
+                loader.add_without_values(row, bytes.len() as u64).unwrap();
             } else {
                 loader.add(row).unwrap();
             }
@@ -245,7 +245,7 @@ fn a_member_with_lost_events_purges_like_the_others() {
             }
         }
         db.restart_without(b"LOST");
-        assert!(db.store.try_encode_redacted().is_err());
+        assert!(db.store.encode_redacted().is_err());
         assert_eq!(db.run(read_all_at(4)), Err(Error::Compacted));
         for it in [&mut intact, &mut db] {
             it.run(put("a", "5")).unwrap();
@@ -268,7 +268,7 @@ fn a_member_with_lost_events_purges_like_the_others() {
         for it in [&mut intact, &mut db] {
             it.configure(|settings| settings.slice_bytes = 1);
         }
-        let image = Vec::from_iter(db.store.clone().try_encode_redacted().unwrap());
+        let image = Vec::from_iter(db.store.clone().encode_redacted().unwrap());
         Store::load(image).unwrap();
         db.restart_without(b"LOST");
         check(&db, &intact, is_comparable);

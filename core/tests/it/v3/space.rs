@@ -20,7 +20,9 @@ fn a_checkpoint_waits_for_the_space_of_its_keys_after_their_history_is_evicted()
         let limits = SpaceLimits::new(&Config::default(), &WalLimits::default(), 0);
         let mut reclaimer = Reclaimer::new(limits);
         reclaimer.on_evicted(&checkpoint.closed.last().unwrap().info);
-        reclaimer.make_room(Usage::default(), &[], Some(&checkpoint));
+        reclaimer.make_room(Usage::default(), &[], Some(&checkpoint), &|slice| {
+            slice.bytes
+        });
         assert!(reclaimer.delays_checkpoint(40_000, false));
         assert!(!reclaimer.delays_checkpoint(60_000, false));
     }

@@ -116,9 +116,9 @@ impl TestStore {
             self.store
                 .work_off_backlog(|store| self.watches.applied(store));
         }
-        self.store.replay(&entry);
+        let outcome = self.store.replay(&entry);
         self.watches.applied(&self.store);
-        self.store.take_v3().map(|outcome| self.evaluate(outcome))
+        outcome.map(|outcome| self.evaluate(outcome))
     }
 
     pub(super) fn write(&mut self, command: Command) -> Option<Result<Reply, Error>> {

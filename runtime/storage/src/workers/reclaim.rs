@@ -124,9 +124,7 @@ impl SpaceManager {
             Some(size) => size.file_bytes + size.value_bytes,
             None => slice.bytes,
         };
-        let eviction = self
-            .policy
-            .make_room_with(usage, stored, checkpoint, &freed_by);
+        let eviction = self.policy.make_room(usage, stored, checkpoint, &freed_by);
         if let Some(eviction) = eviction
             && self.evict(&eviction)
         {

@@ -15,7 +15,7 @@ const FIELD_BYTES_MAX: u32 = 256 << 20;
 /// [lost slice](Store::lost_slice) gives no chunk, which is not a complete image.
 pub fn encode(store: &mut Store) -> impl Iterator<Item = Vec<u8>> + '_ {
     let rows = store
-        .try_encode_redacted()
+        .encode_redacted()
         .map(|it| it.chain([Default::default()]));
     let mut rows = rows.into_iter().flatten();
     iter::from_fn(move || {

@@ -457,7 +457,8 @@ fn observe(
         let mut response = None;
         match entry {
             RemovalEntry::Command(command) | RemovalEntry::CommandThenWatch(command, _) => {
-                response = Some(store.apply(id, stamp, command));
+                let applied = store.apply(id, stamp, command);
+                response = Some(applied.map(|it| (it.event, it.revision, it.replay)));
             }
             RemovalEntry::Expire => _ = store.expire(id, stamp, 3, stamp),
             RemovalEntry::RenewTtls => store.grant_anew(id, stamp, ClusterTime::ZERO),
