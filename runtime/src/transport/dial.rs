@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use quinn::{ClientConfig, Endpoint};
 use quorate_util::zones::bare_host;
-use quorate_util::{Backoff, DnsCache};
+use quorate_util::{Backoff, DnsCache, endpoint};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -210,14 +210,13 @@ pub(super) async fn resolve<'a>(
 }
 
 fn host_and_port(url: &str) -> Option<(&str, u16)> {
-    let (_, rest) = url.split_once("://")?;
-    let authority = rest.split('/').next()?;
-    let (host, port) = authority.rsplit_once(':')?;
+    let url = endpoint::Endpoint::split(url);
+    let (host, port) = url.scheme.map(|_| url.host_and_port())?;
     let host = match host.strip_prefix('[') {
         Some(host) => host.strip_suffix(']')?,
         None => host,
     };
-    let port = port.parse().ok()?;
+    let port = port?.parse().ok()?;
     (!host.is_empty()).then_some((host, port))
 }
 

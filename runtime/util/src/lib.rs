@@ -10,6 +10,7 @@ mod backoff;
 pub mod dates;
 mod dns_cache;
 pub mod encoding;
+pub mod endpoint;
 pub mod files;
 mod log_throttle;
 pub mod memory;

@@ -19,6 +19,7 @@ use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use quorate_util::DnsCache;
+use quorate_util::endpoint::{Endpoint, uses_tls};
 use quorate_util::zones::bare_host;
 use rustls::pki_types::{DnsName, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -29,16 +30,18 @@ const SOCKET_PREFIX: &str = "unix=";
 
 /// Converts a client URL of any scheme to an `http` or `https` URI for [`Dialer`].
 pub fn uri(url: &str) -> Result<Uri, InvalidUri> {
-    let (scheme, host, path) = match url.split_once("://") {
-        Some(("unix", path)) if !path.is_empty() => ("http", "localhost", path),
-        Some(("unixs", path)) if !path.is_empty() => {
-            // As in etcd's client, the certificate must be for the file's name, without a port.
-            let file = path.rsplit('/').next().unwrap_or(path);
-            let name = file.split(':').next().unwrap_or(file);
-            let is_host = DnsName::try_from(name).is_ok() || name.parse::<Ipv4Addr>().is_ok();
-            ("https", if is_host { name } else { "localhost" }, path)
-        }
-        Some(_) | None => return url.parse(),
+    let socket_path = Endpoint::split(url).socket_path();
+    let Some(path) = socket_path.filter(|path| !path.is_empty()) else {
+        return url.parse();
+    };
+    let (scheme, host) = if uses_tls(url) {
+        // As in etcd's client, the certificate must be for the file's name, without a port.
+        let file = path.rsplit('/').next().unwrap_or(path);
+        let name = file.split(':').next().unwrap_or(file);
+        let is_host = DnsName::try_from(name).is_ok() || name.parse::<Ipv4Addr>().is_ok();
+        ("https", if is_host { name } else { "localhost" })
+    } else {
+        ("http", "localhost")
     };
     let path = utf8_percent_encode(path, NON_ALPHANUMERIC);
     format!("{scheme}://{SOCKET_PREFIX}{path}@{host}").parse()
@@ -50,12 +53,6 @@ pub fn socket_path(uri: &Uri) -> Option<PathBuf> {
     let authority = uri.authority()?.as_str();
     let (path, _) = authority.strip_prefix(SOCKET_PREFIX)?.split_once('@')?;
     Some(OsString::from_vec(percent_decode_str(path).collect()).into())
-}
-
-/// Whether a client URL uses TLS.
-#[must_use]
-pub fn uses_tls(url: &str) -> bool {
-    url.starts_with("https:") || url.starts_with("unixs:")
 }
 
 /// The name that the server's certificate must have: the host's DNS name or IP address.

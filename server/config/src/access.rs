@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_util::endpoint::Endpoint;
+
 use super::urls::host;
 use super::values::items;
 
@@ -62,7 +64,8 @@ impl Hosts {
 /// Normalizes an origin to the form that browsers send: lower case, without the default port.
 pub fn origin(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
-    let (scheme, address) = text.trim_end_matches('/').split_once("://")?;
+    let endpoint = Endpoint::split(text.trim_end_matches('/'));
+    let (scheme, address) = (endpoint.scheme?, endpoint.rest);
     let default_port = match scheme {
         "http" => ":80",
         "https" => ":443",

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{self, Path};
 
 use quorate_runtime::internal::is_formatted;
+use quorate_util::endpoint::has_scheme;
 
 use super::flags::Flags;
 pub use super::hints::closest;
@@ -177,7 +178,7 @@ pub(super) fn check_paths(flags: &Flags, warnings: &mut Warnings) {
             "log-outputs" | "log-output" => {
                 let is_stream = |it: &str| matches!(it, "default" | "stderr" | "stdout");
                 let items = values::items(&value);
-                let files = items.filter(|it| !is_stream(it) && !it.contains("://"));
+                let files = items.filter(|it| !is_stream(it) && !has_scheme(it));
                 (files.collect(), true)
             }
             _ => continue,

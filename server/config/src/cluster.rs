@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, ToSocketAddrs};
 
 use quorate_runtime::PeerTls;
+use quorate_util::endpoint::{Endpoint, uses_tls};
 use quorate_util::zones::resolvable;
 
 use super::UsageError;
@@ -12,9 +13,7 @@ use super::flags::{Flags, Origins};
 use super::proxy;
 use super::statefulset::StatefulSet;
 use super::tls::{first_given, pair};
-use super::urls::{
-    Listen, address, clean, is_https, is_wildcard, listens, member_urls, service_url,
-};
+use super::urls::{Listen, address, clean, is_wildcard, listens, member_urls, service_url};
 use super::warnings::Warnings;
 
 /// This member's cluster and peer configuration.
@@ -161,7 +160,7 @@ impl Cluster {
     /// The scheme of the peer URLs: `http` or `https`.
     #[must_use]
     pub fn scheme(&self) -> &'static str {
-        let is_tls = self.listen_urls.iter().any(|url| is_https(url));
+        let is_tls = self.listen_urls.iter().any(|url| uses_tls(url));
         if is_tls { "https" } else { "http" }
     }
 
@@ -201,7 +200,7 @@ impl Cluster {
         }
         let has_own_scheme = |url: &String| {
             let mut own = self.listen_urls.iter();
-            own.any(|it| is_https(it) == is_https(url))
+            own.any(|it| uses_tls(it) == uses_tls(url))
         };
         // Different schemes need recorded keys, which a new cluster lacks. A member that joins gets
         // them from any member with its own scheme.
@@ -265,9 +264,9 @@ fn resolve_to_same_addresses(some: &[String], others: &[String]) -> bool {
 type ResolvedUrl = (bool, BTreeSet<SocketAddr>);
 
 fn resolve(url: &str) -> ResolvedUrl {
-    let host = url.split_once("://").map_or(url, |(_, host)| host);
+    let host = Endpoint::split(url).rest;
     let found = resolvable(host).to_socket_addrs().map(Iterator::collect);
-    (is_https(url), found.unwrap_or_default())
+    (uses_tls(url), found.unwrap_or_default())
 }
 
 fn bootstrap_method(
@@ -343,7 +342,7 @@ fn tls(flags: &Flags, listen: &[String], warnings: &mut Warnings) -> Result<Peer
         given("peer-crl-file"),
     ]);
     let auto_tls = flags.is_on("peer-auto-tls");
-    if !listen.iter().any(|url| is_https(url)) {
+    if !listen.iter().any(|url| uses_tls(url)) {
         // A proxy has no peers. It uses the peer TLS flags to verify members.
         if proxy::is_wanted(flags) {
             return Ok(PeerTls::SelfMade);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_client::Trust;
 use quorate_client::v3::Login;
+use quorate_util::endpoint::Endpoint;
 
 use super::UsageError;
 use super::flags::Flags;
@@ -127,15 +128,12 @@ fn endpoints(
     let scheme = if wants_tls { "https" } else { "http" };
     let mut urls = Vec::new();
     for endpoint in flags.text("discovery-endpoints").split(',').map(str::trim) {
-        let url = if endpoint.is_empty() {
+        if endpoint.is_empty() {
             return Err(UsageError::new(
                 "--discovery-endpoints has an empty entry; remove the extra comma",
             ));
-        } else if endpoint.contains("://") {
-            endpoint.to_owned()
-        } else {
-            format!("{scheme}://{endpoint}")
-        };
+        }
+        let url = Endpoint::split(endpoint).to_url(scheme);
         urls.extend(member_urls("discovery-endpoints", &url)?);
     }
     if wants_tls && let Some(url) = urls.iter().find(|url| url.starts_with("http:")) {

@@ -2,6 +2,8 @@
 
 use std::ffi::{OsStr, OsString};
 
+use quorate_util::endpoint::has_scheme;
+
 use super::file::SECURITY_KEYWORDS;
 use super::flags::{Layer, Setting};
 use super::table::{Flag, State};
@@ -98,7 +100,7 @@ fn refuse(variable: &str, layer: Layer, meant: &Flag, warnings: &mut Warnings) {
 /// `QUORATE_CLIENT_PORT_2379_TCP_ADDR`.
 fn is_of_service(name: &str, value: &OsStr) -> bool {
     let words = Vec::from_iter(name.split('-'));
-    let is_address = words.last() == Some(&"port") && value.to_string_lossy().contains("://");
+    let is_address = words.last() == Some(&"port") && has_scheme(&value.to_string_lossy());
     is_address
         || words.windows(2).any(|pair| match pair {
             ["service", "host" | "port"] => true,

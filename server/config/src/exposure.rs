@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_runtime::internal::log_owners;
 use quorate_tls::PemFile;
+use quorate_util::endpoint::{Endpoint, uses_tls};
 use quorate_util::files::read_limited;
 
 use super::access::{Hosts, Origins};
@@ -18,7 +19,7 @@ use super::flags::{Flags, Layer, Setting};
 use super::settings::serves_v2;
 use super::shared::canonical;
 use super::table::State;
-use super::urls::{addresses, clean, is_https};
+use super::urls::{addresses, clean};
 use super::values;
 use super::warnings::Warnings;
 
@@ -253,7 +254,7 @@ fn listeners(flags: &Flags, name: &str) -> Vec<Listener> {
         let socket = found.is_empty().then_some(None);
         let found = found.iter().map(|address| Some(address.ip()));
         listeners.extend(found.chain(socket).map(|address| Listener {
-            has_tls: is_https(&url),
+            has_tls: uses_tls(&url),
             address,
         }));
     }
@@ -318,8 +319,8 @@ fn adds_host(strict: &str, used: &str) -> bool {
 
 /// Like [`drops_tls`], for endpoints that may lack a scheme and leave TLS to other flags.
 fn weakens_scheme(strict: &str, used: &str) -> bool {
-    let strength = |endpoint: &str| match clean(endpoint).split_once("://") {
-        Some(("https", _)) => 2,
+    let strength = |endpoint: &str| match Endpoint::split(&clean(endpoint)).scheme {
+        Some("https") => 2,
         None => 1,
         Some(_) => 0,
     };

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Parser};
+use quorate_util::endpoint::Endpoint;
 
 use super::values::{boolean, duration};
 use super::{Invocation, LogFormat, UsageError};
@@ -180,19 +181,19 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Usa
 /// Parses one of the gateway's `--endpoints`.
 pub fn target(text: &str) -> Result<Target, UsageError> {
     let invalid = |why: &str| UsageError::new(format!("gateway: --endpoints: {text}: {why}"));
-    let host_port = match text.split_once("://") {
-        Some(("http" | "https", host_port)) => host_port.trim_end_matches('/'),
-        Some(_) => return Err(invalid("expected HOST:PORT")),
-        None => text,
+    let endpoint = Endpoint::split(text);
+    let is_address = match endpoint.scheme {
+        Some("http" | "https") => endpoint.path().trim_end_matches('/').is_empty(),
+        Some(_) => false,
+        None => endpoint.path().is_empty(),
     };
-    let (host, port) = match host_port.rsplit_once(':') {
+    let (host, port) = match endpoint.host_and_port() {
         // A bare IPv6 address has colons but no port.
-        Some((host, _)) if host.contains(':') && !host.ends_with(']') => (host_port, None),
-        Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
-        Some(_) | None => (host_port, None),
+        (host, _) if host.contains(':') && !host.ends_with(']') => (endpoint.authority(), None),
+        parts => parts,
     };
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    if host.is_empty() || host.contains(['/', ' ', '=']) {
+    if !is_address || host.is_empty() || host.contains([' ', '=']) {
         return Err(invalid("expected HOST:PORT"));
     }
     let port = match port.map(str::parse) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_util::endpoint::has_scheme;
 use serde_json::Value;
 
 use super::UsageError;
@@ -91,7 +92,7 @@ fn output(item: &str) -> Result<LogOutput, String> {
         // systemd passes a service's standard error to the journal.
         "default" | "stderr" | "/dev/stderr" | "systemd/journal" => LogOutput::Stderr,
         "stdout" | "/dev/stdout" => LogOutput::Stdout,
-        _ if item.contains("://") => {
+        _ if has_scheme(item) => {
             let url = url::Url::parse(item)
                 .ok()
                 .filter(|it| it.scheme() == "file");

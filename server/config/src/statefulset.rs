@@ -1,11 +1,11 @@
 //! `--statefulset`: derives the names and peer URLs of all pods from those of this one.
 
 use quorate_runtime::PeerTls;
+use quorate_util::endpoint::{Endpoint, uses_tls};
 
 use super::UsageError;
 use super::discovery::METHOD_FLAGS;
 use super::flags::Flags;
-use super::urls::is_https;
 
 /// The StatefulSet that this member's pod belongs to (`--statefulset`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl StatefulSet {
                 "--statefulset and --{flag} are mutually exclusive"
             )));
         }
-        if *tls == PeerTls::SelfMade && peer_urls.iter().any(|url| is_https(url)) {
+        if *tls == PeerTls::SelfMade && peer_urls.iter().any(|url| uses_tls(url)) {
             return Err(UsageError::new(
                 "--statefulset cannot verify the certificates of --peer-auto-tls; use \
                  --peer-cert-file or http peer URLs",
@@ -58,7 +58,8 @@ impl StatefulSet {
     fn parse(pod: &str, peer_urls: &[String]) -> Option<Self> {
         let [url] = peer_urls else { return None };
         let (name, ordinal) = pod.rsplit_once('-')?;
-        let (scheme, host) = url.split_once("://")?;
+        let endpoint = Endpoint::split(url);
+        let (scheme, host) = (endpoint.scheme?, endpoint.rest);
         let rest = host.strip_prefix(pod).filter(|it| it.starts_with('.'))?;
         let set = Self {
             name: name.to_owned(),

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use quorate_runtime::{PeerTls, PeerTlsOptions};
+use quorate_util::endpoint::uses_tls;
 use rustls::crypto::ring::ALL_CIPHER_SUITES;
 use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};
@@ -11,7 +12,7 @@ use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 use super::UsageError;
 use super::flags::Flags;
 use super::proxy;
-use super::urls::{Listen, host, is_https, is_wildcard};
+use super::urls::{Listen, host, is_wildcard};
 use super::values::items;
 use super::warnings::Warnings;
 
@@ -163,7 +164,7 @@ pub(super) fn pair(flags: &Flags, prefix: &str) -> Result<Option<(PathBuf, PathB
 }
 
 fn secure_host(url: &str) -> Option<ServerName<'static>> {
-    if !is_https(url) || is_wildcard(url) {
+    if !uses_tls(url) || is_wildcard(url) {
         return None;
     }
     ServerName::try_from(host(url).to_owned()).ok()

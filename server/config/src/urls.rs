@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::Path;
 
+use quorate_util::endpoint::{Endpoint, uses_tls};
 use quorate_util::zones::{bare_host, resolvable};
 
 use super::UsageError;
@@ -24,7 +25,7 @@ impl Listen {
     /// Whether the listener uses TLS.
     #[must_use]
     pub fn is_https(&self) -> bool {
-        is_https(&self.url)
+        uses_tls(&self.url)
     }
 
     /// The socket file of a `unix://` or `unixs://` URL, which has no `addresses`.
@@ -61,18 +62,17 @@ pub(super) fn client_urls(flag: &str, urls: &str) -> Result<Vec<String>, UsageEr
     Ok(urls)
 }
 
-/// Everything after the scheme is the path, so etcd's `unix://name:0` is the file `name:0`.
 fn socket_path(url: &str) -> Option<&Path> {
-    let (scheme, path) = url.split_once("://")?;
-    matches!(scheme, "unix" | "unixs").then(|| Path::new(path))
+    Endpoint::split(url).socket_path().map(Path::new)
 }
 
 pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
     const FORM: &str = "http://host:2379/v2/keys/discovery/TOKEN";
     let url = clean(url);
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    let (host, path) = rest.split_once('/').unwrap_or_default();
-    let is_complete = matches!(scheme, "http" | "https") && !host.is_empty() && !path.is_empty();
+    let endpoint = Endpoint::split(&url);
+    let is_complete = matches!(endpoint.scheme, Some("http" | "https"))
+        && !endpoint.authority().is_empty()
+        && !endpoint.path().is_empty();
     if !is_complete || url.parse::<http::Uri>().is_err() {
         return Err(UsageError::new(format!(
             "--discovery: {url:?} is not a token URL such as {FORM}"
@@ -83,14 +83,11 @@ pub(super) fn service_url(url: &str) -> Result<String, UsageError> {
 
 pub(super) fn clean(url: &str) -> String {
     let url = url.trim().trim_end_matches('/');
-    match url.split_once("://") {
-        Some((scheme, rest)) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
+    let Endpoint { scheme, rest } = Endpoint::split(url);
+    match scheme {
+        Some(scheme) => format!("{}://{rest}", scheme.to_ascii_lowercase()),
         None => url.to_owned(),
     }
-}
-
-pub(super) fn is_https(url: &str) -> bool {
-    url.starts_with("https://") || url.starts_with("unixs://")
 }
 
 pub(super) fn host(url: &str) -> &str {
@@ -107,7 +104,7 @@ pub(super) fn listens(flag: &str, urls: Vec<String>) -> Result<Vec<Listen>, Usag
                 .addresses
                 .iter()
                 .flat_map(|one| addresses.iter().map(move |a| (one, a)));
-            is_https(&other.url) == is_https(&url) && pairs.into_iter().any(|(a, b)| overlap(a, b))
+            uses_tls(&other.url) == uses_tls(&url) && pairs.into_iter().any(|(a, b)| overlap(a, b))
         };
         if let Some(other) = listens.iter().find(conflicts) {
             return Err(UsageError::new(format!(
@@ -185,8 +182,7 @@ pub(super) fn is_wildcard(url: &str) -> bool {
 }
 
 pub(super) fn address(url: &str) -> Option<IpAddr> {
-    let (_, host_port) = url.split_once("://")?;
-    let (host, _) = host_port.rsplit_once(':')?;
+    let (host, _) = Endpoint::split(url).host_and_port();
     host_address(host)
 }
 
@@ -209,26 +205,24 @@ fn parse<'a>(flag: &str, url: &'a str) -> Result<Url<'a>, UsageError> {
     if url.contains(|c: char| c.is_whitespace() || c == ';') {
         return Err(invalid("separate URLs with commas only"));
     }
-    let rest = match url.split_once("://") {
-        Some(("http" | "https", rest)) => rest,
-        Some(("unix" | "unixs", _)) => return Err(invalid("peers use UDP, so not unix sockets")),
+    let endpoint = Endpoint::split(url);
+    match endpoint.scheme {
+        Some("http" | "https") => {}
+        Some("unix" | "unixs") => return Err(invalid("peers use UDP, so not unix sockets")),
         Some(_) => return Err(invalid(&format!("a URL must begin with {SCHEMES}"))),
         None => {
             let why = format!("a URL must begin with {SCHEMES}: did you mean http://{url}?");
             return Err(invalid(&why));
         }
-    };
-    if rest.contains('/') {
+    }
+    if !endpoint.path().is_empty() {
         return Err(invalid("a URL must not contain a path"));
     }
-    let (host, port) = match rest.rsplit_once(':') {
-        Some((host, port)) if !port.ends_with(']') => (host, port),
-        Some(_) | None => {
-            let default_port = if flag.contains("client") { 2379 } else { 2380 };
-            return Err(invalid(&format!(
-                "the port is missing: did you mean {url}:{default_port}?"
-            )));
-        }
+    let (host, Some(port)) = endpoint.host_and_port() else {
+        let default_port = if flag.contains("client") { 2379 } else { 2380 };
+        return Err(invalid(&format!(
+            "the port is missing: did you mean {url}:{default_port}?"
+        )));
     };
     if host.contains(':') && !host.starts_with('[') {
         return Err(invalid(

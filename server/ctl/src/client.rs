@@ -9,13 +9,13 @@ use futures_util::future::join_all;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
-use quorate_client::dial::uses_tls;
 use quorate_client::headers::{CLUSTER_ID, CONFIRMS_SAVE};
 use quorate_client::{
     Failover, Outgoing, ResponseBody, ResumingWatch, SendError, TlsFault, etcd_index,
 };
 pub(crate) use quorate_health::findings::Member;
 use quorate_util::Backoff;
+use quorate_util::endpoint::uses_tls;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

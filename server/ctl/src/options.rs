@@ -13,13 +13,13 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Uri};
-use quorate_client::dial::uses_tls;
 use quorate_client::headers::CLUSTER_ID;
 use quorate_client::v3::{self, Login};
 use quorate_client::{
     ClusterPin, Failover, GrpcSettings, Outgoing, Trust, parse_bool, parse_duration,
 };
 use quorate_config::dns::Dns;
+use quorate_util::endpoint::{Endpoint, has_scheme, uses_tls};
 use serde::Serialize;
 
 use crate::error::{Error, Result, exit};
@@ -217,8 +217,7 @@ impl Options {
         let has_tls = self.ca_file.is_some() || self.cert_file.is_some() || self.prefers_tls;
         let default = self.uses_default_endpoints().then_some("127.0.0.1:2379");
         let list = self.endpoints.as_deref().or(default);
-        let list =
-            list.filter(|it| has_tls && !it.contains("://") && socket_endpoint(it).is_none())?;
+        let list = list.filter(|it| has_tls && !has_scheme(it) && socket_endpoint(it).is_none())?;
         let hosts = list.trim_matches(',').split(',');
         let urls: Vec<_> = hosts.map(|it| format!("https://{}", it.trim())).collect();
         Some(urls.join(","))
@@ -480,17 +479,15 @@ fn endpoint_url(text: &str) -> Result<String> {
     if let Some((scheme, path)) = socket_endpoint(text) {
         return Ok(format!("{scheme}://{path}"));
     }
-    let url = if text.contains("://") {
-        text.to_owned()
-    } else {
-        format!("http://{text}")
-    };
+    let Endpoint { scheme, rest } = Endpoint::split(text);
+    let scheme = scheme.unwrap_or("http");
     // A port alone means this machine. A certificate is checked for `localhost`, as Go's gRPC does.
-    let url = match url.split_once("://:") {
-        Some(("https", port)) => format!("https://localhost:{port}"),
-        Some((scheme, port)) => format!("{scheme}://127.0.0.1:{port}"),
-        None => url,
+    let default_host = match scheme {
+        _ if !rest.starts_with(':') => "",
+        "https" => "localhost",
+        _ => "127.0.0.1",
     };
+    let url = format!("{scheme}://{default_host}{rest}");
     let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
         matches!(uri.scheme_str(), Some("http" | "https")) && !url.contains(['?', '#', '@'])
     });

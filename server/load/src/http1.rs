@@ -12,6 +12,7 @@ use httparse::Status;
 use quorate_client::dial::{self, Socket};
 use quorate_client::{tcp, tls_config, unverified_tls_config};
 use quorate_util::DnsCache;
+use quorate_util::endpoint::uses_tls;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -36,7 +37,7 @@ impl Endpoint {
         let host = uri
             .host()
             .ok_or_else(|| io::Error::other("the URL has no host"))?;
-        let (tls, default_port) = if dial::uses_tls(url) {
+        let (tls, default_port) = if uses_tls(url) {
             let config = if target.grpc.skips_verification {
                 unverified_tls_config(&target.trust)
             } else {

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_util::Backoff;
+use quorate_util::endpoint::Endpoint;
 use quorate_util::zones::resolvable;
 use tokio::net::lookup_host;
 use tokio::time::sleep;
@@ -136,20 +137,17 @@ async fn targets(
 
 /// Finds the entry of `host_ports` that matches one of `urls`, by host name or else by address.
 async fn own_address(urls: &[String], host_ports: &BTreeSet<String>) -> Result<String, SrvError> {
-    let advertised: Vec<_> = urls
-        .iter()
-        .filter_map(|url| url.split_once("://"))
-        .collect();
+    let advertised = Vec::from_iter(urls.iter().map(|url| Endpoint::split(url).rest));
     let is_advertised = |host_port: &&String| {
         advertised
             .iter()
-            .any(|(_, host)| host.eq_ignore_ascii_case(host_port))
+            .any(|host| host.eq_ignore_ascii_case(host_port))
     };
     if let Some(own) = host_ports.iter().find(is_advertised) {
         return Ok(own.clone());
     }
     let mut addresses: Vec<SocketAddr> = Vec::new();
-    for (_, host) in advertised {
+    for host in advertised {
         addresses.extend(resolve(host).await?);
     }
     for host_port in host_ports {

@@ -6,6 +6,7 @@
 use http::Method;
 use http::header::{self, HeaderName};
 use http::request::Parts;
+use quorate_util::endpoint::Endpoint;
 
 use crate::config::origin;
 
@@ -67,8 +68,8 @@ pub(super) fn page(head: &Parts) -> Option<String> {
     if head.headers.contains_key(header::ORIGIN) {
         return origin(text(head, &header::ORIGIN)?);
     }
-    let (scheme, rest) = text(head, &header::REFERER)?.split_once("://")?;
-    origin(&format!("{scheme}://{}", rest.split('/').next()?))
+    let referer = Endpoint::split(text(head, &header::REFERER)?);
+    origin(&format!("{}://{}", referer.scheme?, referer.authority()))
 }
 
 /// Whether the browser may have added a cached password that would have an effect.

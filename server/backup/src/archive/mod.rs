@@ -32,6 +32,7 @@ use std::sync::Arc;
 
 use object_store::ObjectStore;
 use object_store::local::LocalFileSystem;
+use quorate_util::endpoint::{Endpoint, has_scheme};
 use tokio::runtime::Handle;
 use tokio::task::{block_in_place, spawn_blocking};
 
@@ -146,8 +147,9 @@ impl Archive {
         let identities = location.identity_file.as_deref().map(keys::read_identities);
         let identities = identities.transpose()?.unwrap_or_default().into();
         let url = &location.url;
-        let (store, directory): (Arc<dyn ObjectStore>, _) = match url.split_once("://") {
-            Some(("s3", rest)) => (s3::open(rest, location)?, None),
+        let Endpoint { scheme, rest } = Endpoint::split(url);
+        let (store, directory): (Arc<dyn ObjectStore>, _) = match scheme {
+            Some("s3") => (s3::open(rest, location)?, None),
             _ => {
                 let path = directory(url)?;
                 let created = match location.creates {
@@ -218,7 +220,7 @@ fn other(message: impl fmt::Display) -> Error {
 }
 
 fn directory(url: &str) -> Result<PathBuf, Error> {
-    if !url.is_empty() && !url.contains("://") {
+    if !url.is_empty() && !has_scheme(url) {
         return Ok(std::path::absolute(url)?);
     }
     let parsed = url::Url::parse(url).ok().filter(|it| it.scheme() == "file");

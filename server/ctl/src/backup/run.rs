@@ -11,6 +11,7 @@ use quorate_backup::archive::{Archive, Location, is_s3_configured, time_text};
 use quorate_client::parse_duration;
 use quorate_config::logging;
 use quorate_config::{LogFormat, LogOptions, ambiguous};
+use quorate_util::endpoint::has_scheme;
 use rustix::fs::Mode;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -157,7 +158,7 @@ impl Destination {
     async fn problems(&self, options: &Options) -> Vec<String> {
         let mut problems = variables::problems(Purpose::WriteArchive);
         let path = self.to.strip_prefix("file://").unwrap_or(&self.to);
-        if !path.contains("://") {
+        if !has_scheme(path) {
             problems.extend(self.directory_problem(Path::new(path)));
         }
         problems.extend(self.location().check().iter().map(ToString::to_string));

@@ -22,6 +22,7 @@ use clap::{ArgGroup, Args};
 use quorate_backup::archive;
 use quorate_client::parse_duration;
 use quorate_client::v3::{self};
+use quorate_util::endpoint::has_scheme;
 
 use crate::archive_flags::ReadOptions;
 use crate::atomic_file::in_file;
@@ -268,7 +269,7 @@ impl Undo {
 
     async fn open_backup(&self, from: &Path) -> Result<Input> {
         let url = from.to_string_lossy();
-        let is_archive = url.contains("://") || from.is_dir();
+        let is_archive = has_scheme(&url) || from.is_dir();
         let point = match (self.to, is_archive) {
             (None, false) => return Input::open(from, true),
             (Some(Point::Revision(revision)), true) => archive::Point::Revision(revision),

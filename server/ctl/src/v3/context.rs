@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use quorate_client::parse_bool;
 use quorate_client::v3::{Client, Rpc};
+use quorate_util::endpoint::Endpoint;
 use serde::Serialize;
 
 use super::print::{Format, Printer};
@@ -175,10 +176,8 @@ impl Globals {
         let url = |name: &String| match socket_endpoint(name) {
             // As in etcdctl, TLS flags apply to `unix` too.
             Some((_, path)) if uses_tls => format!("unixs://{path}"),
-            None if !name.contains("://") => {
-                format!("{}://{name}", if uses_tls { "https" } else { "http" })
-            }
-            Some(_) | None => name.clone(),
+            Some(_) => name.clone(),
+            None => Endpoint::split(name).to_url(if uses_tls { "https" } else { "http" }),
         };
         let mut options = Options {
             endpoints: Some(names.iter().map(url).collect::<Vec<_>>().join(",")),

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
-use quorate_client::dial::uses_tls;
 use quorate_client::v3::Client;
 use quorate_proto as pb;
+use quorate_util::endpoint::uses_tls;
 
 use super::context::Context;
 use super::input::number_error;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use quorate_client::{Trust, dial, unverified_tls_config};
 use quorate_health::status::{Obstacle, ObstacleKind};
 use quorate_tls::{PemFile, Verifier, explain, verify_host};
+use quorate_util::endpoint::uses_tls;
 use rustls::ClientConnection;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -112,7 +113,7 @@ fn handshake(
         .flat_map(|it| TcpStream::connect_timeout(it, TIMEOUT));
     let stream = streams.next().ok_or("it accepts no connection")?;
     *progress = Progress::Connected;
-    if !dial::uses_tls(url) {
+    if !uses_tls(url) {
         return Ok(());
     }
     let host = dial::server_name(&dial::uri(url)?)?;
