@@ -23,6 +23,7 @@ use crate::auth::moving::refuse_during_move;
 use crate::auth::outage::{local_auth, with_signing_key};
 use crate::backup_stream;
 use crate::http::body_reader::ByteBody;
+use crate::http::query::has_parameter;
 use crate::http::reply::{self, Failure, Reply, with_header};
 use crate::member::Member;
 
@@ -35,8 +36,7 @@ pub(crate) async fn download(member: &Member, head: &Parts) -> Result<Reply, Fai
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET, PUT"));
     }
-    let mut parameters = head.uri.query().unwrap_or_default().split('&');
-    let allows_stale = parameters.any(|parameter| parameter == "quorum=false");
+    let allows_stale = has_parameter(head.uri.query(), "quorum", "false");
     let is_last_copy = is_last_copy(&member.node).await;
     let is_local =
         is_last_copy || allows_stale && !backup_stream::reaches_quorum(&member.node).await;

@@ -20,6 +20,7 @@ use tracing::info;
 use super::unavailable;
 use crate::admission::{Limit, Record};
 use crate::backup_stream::{Source, reaches_quorum};
+use crate::http::query;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 use crate::sync::lock;
@@ -94,10 +95,7 @@ pub(crate) async fn log(member: &Member, head: &Parts) -> Result<Reply, Failure>
         return Ok(reply::not_allowed("GET, PUT"));
     }
     member.admit_root(head).await?;
-    let parameter = |wanted: &str| {
-        let mut query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
-        query.find_map(|(name, value)| (name == wanted).then(|| value.into_owned()))
-    };
+    let parameter = |name| query::parameter(head.uri.query(), name).map(String::from);
     if head.method == Method::PUT
         && let Some(age) = parameter(feed::RESTORABLE_AGE)
     {

@@ -19,6 +19,7 @@ use quorate_runtime::{Node, View};
 
 pub use quorate_client::is_probe;
 
+use crate::http::query::{has_parameter, parameter};
 use crate::http::reply::{self, Reply};
 use crate::member::{Member, is_out_of_space};
 
@@ -73,7 +74,7 @@ pub(crate) async fn health_with_query(member: &Member, method: &Method, query: &
 
 /// Whether no alarm is listed and a read succeeds in time. As in etcd, the JSON is labeled as text.
 async fn check_health(node: &Node, query: &str) -> Reply {
-    if !has_parameter(query, "exclude", "NOSPACE")
+    if !has_parameter(Some(query), "exclude", "NOSPACE")
         && let Ok(Ok(diagnostics)) = tokio::time::timeout(CHECK_TIMEOUT, node.diagnostics()).await
         && is_out_of_space(node, &diagnostics)
     {
@@ -82,7 +83,7 @@ async fn check_health(node: &Node, query: &str) -> Reply {
     // `serializable=true` is used as a liveness probe, whose failure restarts the member. That
     // would not repair corruption, so it disregards this alarm.
     if !is_serializable(query)
-        && !has_parameter(query, "exclude", "CORRUPT")
+        && !has_parameter(Some(query), "exclude", "CORRUPT")
         && corruption(node).is_some()
     {
         return unhealthy("ALARM CORRUPT");
@@ -305,11 +306,7 @@ fn stepped_aside(cause: Impairment) -> String {
 }
 
 fn is_serializable(query: &str) -> bool {
-    has_parameter(query, "serializable", "true")
-}
-
-fn has_parameter(query: &str, name: &str, value: &str) -> bool {
-    form_urlencoded::parse(query.as_bytes()).any(|(n, v)| n == name && v == value)
+    has_parameter(Some(query), "serializable", "true")
 }
 
 fn names(check: &str) -> impl Iterator<Item = &str> {
@@ -324,7 +321,7 @@ fn is_selected(check: &str, which: &[u8]) -> bool {
 
 fn is_excluded(check: &str, head: &Parts) -> bool {
     let query = head.uri.query().unwrap_or_default();
-    names(check).any(|name| has_parameter(query, "exclude", name))
+    names(check).any(|name| has_parameter(Some(query), "exclude", name))
 }
 
 fn healthy() -> Reply {
@@ -372,7 +369,7 @@ fn report(probe: &str, head: &Parts, which: &[u8], checks: &[Check]) -> Reply {
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "failed")
     };
-    if passed && !form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "verbose") {
+    if passed && parameter(Some(query), "verbose").is_none() {
         return reply::full(status, reply::TEXT, "ok");
     }
     let _ = writeln!(text, "{probe} check {outcome}");

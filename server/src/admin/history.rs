@@ -26,6 +26,7 @@ use serde_json::json;
 use super::reserve;
 use crate::admission::Record;
 use crate::auth::owner;
+use crate::http::query;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 
@@ -192,8 +193,7 @@ pub(super) fn parameter<T>(
     expected: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<Option<T>, Failure> {
-    let mut pairs = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
-    let Some((_, text)) = pairs.find(|(found, _)| found == name) else {
+    let Some(text) = query::parameter(head.uri.query(), name) else {
         return Ok(None);
     };
     let invalid = || Failure::bad(format!("invalid {name}={text:.100}: expected {expected}"));

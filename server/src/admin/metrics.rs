@@ -17,6 +17,7 @@ use super::health::ReadCheck;
 use super::own_health::{Audience, OwnSurvey};
 use super::{cluster_health, reserve};
 use crate::http::body::Body;
+use crate::http::query::has_parameter;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 use crate::sync::stopping;
@@ -45,8 +46,7 @@ pub(crate) async fn findings(
     if head.method != Method::GET {
         return Ok(reply::not_allowed("GET"));
     }
-    let mut parameters = head.uri.query().unwrap_or_default().split('&');
-    let root = if parameters.any(|parameter| parameter == "details=true") {
+    let root = if has_parameter(head.uri.query(), "details", "true") {
         Some(Reader::new(None, member.admit_root(head).await?.auth()))
     } else {
         None

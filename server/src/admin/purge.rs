@@ -20,6 +20,7 @@ use tracing::info;
 use super::unavailable;
 use crate::auth::moving::refuse_during_move;
 use crate::http::body_reader::ByteBody;
+use crate::http::query::parameter;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 
@@ -34,8 +35,7 @@ pub(crate) async fn serve(
     member.admit_root(head).await?;
     let mut confirmed = None;
     let wanted = if head.method == Method::GET {
-        let mut parameters = head.uri.query().unwrap_or_default().split('&');
-        parameters.find_map(|it| it.strip_prefix("revision=").map(Value::from))
+        parameter(head.uri.query(), "revision").map(Value::from)
     } else {
         let body = member.read_json(head, body).await?;
         let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();

@@ -17,6 +17,7 @@ pub(crate) mod json;
 mod listener;
 mod meter;
 mod outgoing;
+pub(crate) mod query;
 mod quirks;
 pub mod reply;
 pub(crate) mod streaming;

@@ -8,6 +8,7 @@ use crate::admin::health;
 use crate::admission::{ChargeKind, Record, Refused};
 use crate::auth::owner;
 use crate::http::access::AccessPolicy;
+use crate::http::query;
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 use crate::v2::error::{Code, Error};
@@ -45,8 +46,7 @@ fn is_probe(head: &Parts) -> bool {
 
 /// A watch holds its memory as long as its client wants, and any other request only briefly.
 fn kind(head: &Parts) -> ChargeKind {
-    let mut query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
-    if query.any(|(name, _)| name == "wait") || head.uri.path().ends_with("/watch") {
+    if query::parameter(head.uri.query(), "wait").is_some() || head.uri.path().ends_with("/watch") {
         ChargeKind::Lasting
     } else {
         ChargeKind::Brief

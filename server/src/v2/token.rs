@@ -8,6 +8,7 @@ use quorate_util::random;
 
 use super::keys;
 use crate::http::access::OverTls;
+use crate::http::query;
 use crate::http::reply::{self, Reply};
 use crate::member::Member;
 use crate::telemetry::timing::RequestTimer;
@@ -22,9 +23,7 @@ pub(crate) async fn handle(member: &Member, head: &Parts, timer: &mut RequestTim
     if !matches!(head.method, Method::GET | Method::PUT | Method::POST) {
         return reply::not_allowed("GET,PUT,POST");
     }
-    let query = head.uri.query().unwrap_or_default();
-    let size = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "size");
-    let size = match size.as_ref().map(|(_, size)| size.parse()) {
+    let size = match query::parameter(head.uri.query(), "size").map(|it| it.parse()) {
         None => DEFAULT_SIZE,
         Some(Ok(size @ 1..)) => size,
         Some(_) => return reply::bad_request(": size must be a number of members"),
