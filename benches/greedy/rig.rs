@@ -283,9 +283,11 @@ impl Rig {
         } else {
             "polite"
         };
-        let mut target = Target::new(urls, api, prefix);
-        target.trust = self.port().trust.clone();
-        target.credentials = self.has_auth.then(|| ("polite".into(), PASSWORD.into()));
+        let target = Target {
+            trust: self.port().trust.clone(),
+            credentials: self.has_auth.then(|| ("polite".into(), PASSWORD.into())),
+            ..Target::new(urls, api, prefix)
+        };
         let mut plan = load::puts(self.ports.len(), 1, 1);
         plan.connections = 1;
         plan.rate = Some(PUTS_PER_SECOND * self.ports.len() as f64);

@@ -59,8 +59,11 @@ async fn stall(rig: &Rig, count: usize) -> Result<(String, ())> {
         received if received == events => Ok(()),
         received => Err(format!("a watcher got {received} of {events} events")),
     };
-    let mut total = Report::default();
-    (total.succeeded, total.elapsed) = (events, began.elapsed());
+    let mut total = Report {
+        succeeded: events,
+        elapsed: began.elapsed(),
+        ..Report::default()
+    };
     for report in reports {
         check(&report)?;
         total.latency += report.latency;

@@ -45,9 +45,12 @@ pub(crate) fn run(settings: &Settings) -> io::Result<String> {
 #[tokio::main(flavor = "current_thread")]
 async fn measure(settings: &Settings, member: &TlsMember) -> io::Result<String> {
     let TlsMember { contender, target } = member;
-    let mut grpc = GrpcSettings::default();
-    // `connect` has the timeout, since it must include the handshake.
-    (grpc.connect_timeout, grpc.skips_verification) = (BACKOFF_MAX, true);
+    let grpc = GrpcSettings {
+        // `connect` has the timeout, since it must include the handshake.
+        connect_timeout: BACKOFF_MAX,
+        skips_verification: true,
+        ..GrpcSettings::default()
+    };
     // This list keeps the connections of served clients open until the end.
     let mut clients = Vec::new();
     for _ in 0..settings.reconnect_clients {

@@ -57,7 +57,6 @@ impl Header {
 }
 
 /// The data of a source in any format, as the records of a backup.
-#[non_exhaustive]
 pub struct Contents {
     /// Describes the records.
     pub header: Header,
@@ -95,7 +94,6 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Why a backup cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The file has another format.
     #[error("not a quorate backup or an etcd snapshot; for JSON, use `quoratectl import`")]

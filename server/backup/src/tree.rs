@@ -26,7 +26,6 @@ pub type Keys = BTreeMap<Vec<u8>, Entry>;
 
 /// The contents of an export.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Export {
     /// The keys and directories as v2 sees them.
     pub nodes: Tree,
@@ -48,7 +47,6 @@ pub struct Entry {
 /// How the cluster that an export came from restricted guests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Protection {
     /// The cluster's ID in hexadecimal.
     pub cluster_id: String,

@@ -25,7 +25,6 @@ pub struct ApiClient(HttpClient);
 
 /// A parsed response.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ApiResponse {
     /// The HTTP status.
     pub status: StatusCode,

@@ -34,7 +34,6 @@ use crate::http1::{Hosts, causes, tls_config};
 
 /// How a [`GrpcClient`] opens and monitors its connection.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct GrpcSettings {
     /// The limit for establishing a TCP connection.
     pub connect_timeout: Duration,

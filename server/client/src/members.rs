@@ -18,7 +18,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The member URLs in a response from `/v2/members` or a peer's `/members`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct MemberUrls {
     /// The peer URLs of all members.
     #[serde(rename = "PeerURLs")]

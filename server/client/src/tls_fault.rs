@@ -2,7 +2,6 @@
 
 /// Why a TLS handshake failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TlsFault {
     /// The cause and the fix, with the flags of quoratectl.
     pub advice: &'static str,

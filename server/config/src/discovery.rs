@@ -158,6 +158,8 @@ fn login(flags: &Flags, warnings: &mut Warnings) -> Option<Login> {
                     --discovery-password";
         warnings.push(text.to_owned());
     }
-    (!user.is_empty() && !password.is_empty())
-        .then(|| Login::new(user.to_owned(), password.to_owned()))
+    (!user.is_empty() && !password.is_empty()).then(|| Login {
+        user: user.to_owned(),
+        password: password.to_owned(),
+    })
 }

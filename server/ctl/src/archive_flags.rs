@@ -27,14 +27,16 @@ impl S3Options {
     }
 
     pub(crate) fn location(&self, url: &str) -> Location {
-        let mut location = Location::new(url);
-        location.s3_endpoint.clone_from(&self.s3_endpoint);
-        location.s3_ca_file.clone_from(&self.s3_ca_file);
-        location.on_wait = Some(|notice| match tracing::enabled!(tracing::Level::WARN) {
-            true => tracing::warn!("{notice}"),
-            false => output::warn_all([notice]),
-        });
-        location
+        Location {
+            url: url.to_owned(),
+            s3_endpoint: self.s3_endpoint.clone(),
+            s3_ca_file: self.s3_ca_file.clone(),
+            on_wait: Some(|notice| match tracing::enabled!(tracing::Level::WARN) {
+                true => tracing::warn!("{notice}"),
+                false => output::warn_all([notice]),
+            }),
+            ..Location::default()
+        }
     }
 }
 

@@ -393,7 +393,7 @@ impl Options {
         grpc.connect_timeout = self.timeout;
         let mut settings = v3::Settings::new(self.trust()?, grpc, self.total_timeout);
         if let Some((user, password)) = self.credentials()? {
-            settings.logins.push(Login::new(user, password));
+            settings.logins.push(Login { user, password });
         }
         settings.token.clone_from(&self.token);
         settings.pin.clone_from(&self.pin);

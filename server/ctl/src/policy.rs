@@ -128,11 +128,12 @@ impl Policy {
     pub(crate) fn to_protection(&self, cluster_id: String) -> Option<Protection> {
         let guest = self.auth.roles().get(Auth::GUEST);
         let guest = guest.filter(|_| self.auth.admits_guests());
-        let mut protection = Protection::default();
-        protection.cluster_id = cluster_id;
-        protection.client_certificate = self.needs_certificate;
-        protection.guest = (self.auth.is_enabled())
-            .then(|| guest.map(|role| Role::clone(role)).unwrap_or_default());
+        let mut protection = Protection {
+            cluster_id,
+            client_certificate: self.needs_certificate,
+            guest: (self.auth.is_enabled())
+                .then(|| guest.map(|role| Role::clone(role)).unwrap_or_default()),
+        };
         let has_all = |patterns: &Option<Vec<_>>| patterns.iter().flatten().any(|it| it == "/*");
         let is_open = |guest: &Role| has_all(&guest.read) && has_all(&guest.write);
         // A guest role that may do everything restricts nothing.

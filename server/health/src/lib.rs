@@ -1,8 +1,8 @@
 //! The documents in which a member reports its [`status`] and [`usage`], and the health
 //! [`findings`] that the server and quoratectl draw from them.
 //!
-//! This crate is internal to quorate. Only the items that `quorate` re-exports are stable. That
-//! crate also defines the terms.
+//! This crate is internal to quorate: any release may change its API. The crate `quorate` defines
+//! the terms.
 
 #![forbid(unsafe_code)]
 

@@ -13,7 +13,6 @@ const IN_FLIGHT_BYTES_MAX: usize = 1 << 30;
 
 /// The protocol of a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-#[non_exhaustive]
 pub enum Api {
     /// The keys API over HTTP/1.1
     V2,
@@ -23,7 +22,6 @@ pub enum Api {
 
 /// What the requests do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-#[non_exhaustive]
 pub enum Workload {
     /// Write one key
     Put,
@@ -43,7 +41,6 @@ pub enum Workload {
 
 /// A cluster, and the part of its keyspace that the load may use.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct Target {
     /// Client URLs. Connections are spread evenly over them.
     pub endpoints: Vec<String>,
@@ -109,7 +106,6 @@ impl fmt::Debug for Target {
 
 /// One run. It ends after `requests` or `duration`, whichever comes first.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Plan {
     /// What the requests do.
     pub workload: Workload,

@@ -22,7 +22,6 @@ impl From<Failure> for io::Error {
 
 /// What the clients observed. Histograms are in nanoseconds.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Report {
     /// From the first request to the last response.
     pub elapsed: Duration,

@@ -67,9 +67,11 @@ pub(crate) async fn serve(member: &Member, head: &Parts) -> Result<Reply, Failur
     let owner = owner::of_permit(&permit, Record::of(head).and_then(|it| it.client()));
     let overlaps = |it: &Value| it.starts_with(&query.prefix) || query.prefix.starts_with(it);
     let is_wanted = |it: &Rule| it.allowance.has_quota() && it.prefix().is_some_and(overlaps);
-    let mut space = Space::default();
-    space.quota_bytes = node.quota_bytes();
-    space.limits = limits::visible(member, &permit, is_wanted).await;
+    let mut space = Space {
+        quota_bytes: node.quota_bytes(),
+        limits: limits::visible(member, &permit, is_wanted).await,
+        ..Space::default()
+    };
     let is_root = permit.auth().permissions(permit.user()).is_root();
     let count = Count {
         node: node.clone(),
@@ -208,9 +210,10 @@ impl Count {
             });
             (scan, tally) = pass.await?;
         }
-        let mut space = HistorySpace::default();
-        (space.changes, space.is_estimate) = (tally.finish(), scan.has_gap());
-        Ok(space)
+        Ok(HistorySpace {
+            changes: tally.finish(),
+            is_estimate: scan.has_gap(),
+        })
     }
 }
 

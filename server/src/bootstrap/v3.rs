@@ -24,11 +24,13 @@ pub(super) struct V3Service {
 
 impl V3Service {
     pub(super) fn new(options: &DiscoveryOptions) -> Result<Self, UsageError> {
-        let mut grpc = GrpcSettings::default();
-        grpc.connect_timeout = options.dial_timeout;
-        grpc.ping_interval = options.keepalive_time.max(PING_INTERVAL_MIN);
-        grpc.ping_timeout = options.keepalive_timeout;
-        grpc.skips_verification = options.skips_verification;
+        let grpc = GrpcSettings {
+            connect_timeout: options.dial_timeout,
+            ping_interval: options.keepalive_time.max(PING_INTERVAL_MIN),
+            ping_timeout: options.keepalive_timeout,
+            skips_verification: options.skips_verification,
+            ..GrpcSettings::default()
+        };
         let timeout = options.dial_timeout + options.request_timeout;
         let mut settings = Settings::new(options.trust.clone(), grpc, timeout);
         settings.logins.extend(options.login.clone());

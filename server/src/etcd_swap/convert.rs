@@ -329,12 +329,14 @@ pub(super) fn read(
     settings: &Settings,
     earlier: Option<&EtcdCopy>,
 ) -> Result<DataDir, String> {
-    let mut read_options = ReadOptions::default();
-    read_options.wal_dir = settings.etcd_data.wal_dir.clone();
-    read_options.pauses_ttls = true;
-    read_options.clock = earlier.and_then(|it| it.assumed_clock);
     let keeps_v2_keys = earlier.map_or(settings.etcd_data.keeps_v2_keys, |it| it.keeps_v2_keys);
-    read_options.omits_v2_keys = keeps_v2_keys == Some(false);
+    let read_options = ReadOptions {
+        wal_dir: settings.etcd_data.wal_dir.clone(),
+        pauses_ttls: true,
+        clock: earlier.and_then(|it| it.assumed_clock),
+        omits_v2_keys: keeps_v2_keys == Some(false),
+        ..ReadOptions::default()
+    };
     etcd::read_data_dir(etcd_dir, &read_options, |_| {})
 }
 

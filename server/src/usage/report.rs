@@ -51,8 +51,10 @@ impl Activity {
         frame.entries.sort_by_cached_key(|(key, counts)| {
             Reverse(counts.weight() + LEASE_WEIGHT * held(key).unwrap_or(0))
         });
-        let mut report = Report::default();
-        report.summary = summarize(&frame);
+        let mut report = Report {
+            summary: summarize(&frame),
+            ..Report::default()
+        };
         for (key, counts) in &frame.entries {
             let rows = match key.grouping {
                 Grouping::Client => &mut report.clients,
@@ -92,40 +94,42 @@ fn summarize(frame: &Frame) -> Summary {
         |time: Duration| (!vitals.elapsed.is_zero()).then(|| time.div_duration_f64(vitals.elapsed));
     let millis = |time: &Duration| time.as_secs_f64() * 1e3;
     let round_trips = (vitals.round_trips.iter()).map(|(peer, time)| (peer.clone(), millis(time)));
-    let mut summary = Summary::default();
-    summary.seconds = frame.seconds();
-    summary.total = rates(&frame.total, frame.seconds());
-    summary.served = frame.latencies.count();
-    summary.slow = frame.latencies.slow();
-    summary.p99_ms = frame.latencies.quantile_ms(0.99);
-    summary.syncs = vitals.syncs;
-    summary.sync_ms = (vitals.syncs > 0).then(|| millis(&vitals.sync_time) / vitals.syncs as f64);
-    summary.cores = share(vitals.cpu_time);
-    summary.saturation = share(vitals.busy_time).map(|share| share.min(1.0));
-    summary.round_trips_ms = round_trips.collect();
-    summary.failed = Some(frame.failed as f64 / frame.seconds());
-    summary
+    Summary {
+        seconds: frame.seconds(),
+        total: rates(&frame.total, frame.seconds()),
+        served: frame.latencies.count(),
+        slow: frame.latencies.slow(),
+        p99_ms: frame.latencies.quantile_ms(0.99),
+        syncs: vitals.syncs,
+        sync_ms: (vitals.syncs > 0).then(|| millis(&vitals.sync_time) / vitals.syncs as f64),
+        cores: share(vitals.cpu_time),
+        saturation: share(vitals.busy_time).map(|share| share.min(1.0)),
+        round_trips_ms: round_trips.collect(),
+        failed: Some(frame.failed as f64 / frame.seconds()),
+        ..Summary::default()
+    }
 }
 
 fn rates(counts: &Counts, seconds: f64) -> Row {
     let rate = |count: u64| count as f64 / seconds;
     let millis = |micros: u64| Some(micros as f64 / 1e3).filter(|_| counts.timed > 0);
-    let mut row = Row::default();
-    row.load = rate(counts.load());
-    row.calls = rate(counts.calls);
-    row.received_bytes = rate(counts.received);
-    row.sent_bytes = rate(counts.sent);
-    row.events = rate(counts.events);
-    row.leases = rate(counts.leases);
-    row.refused = rate(counts.refused);
-    row.denied = rate(counts.denied);
-    row.mean_ms = millis(counts.micros / counts.timed.max(1));
-    row.max_ms = millis(counts.micros_max);
-    row.watches = counts.watches;
-    row.lag_revisions = counts.lag;
-    row.stalled_seconds = counts.stalled_seconds;
-    row.memory_bytes = counts.memory;
-    row
+    Row {
+        load: rate(counts.load()),
+        calls: rate(counts.calls),
+        received_bytes: rate(counts.received),
+        sent_bytes: rate(counts.sent),
+        events: rate(counts.events),
+        leases: rate(counts.leases),
+        refused: rate(counts.refused),
+        denied: rate(counts.denied),
+        mean_ms: millis(counts.micros / counts.timed.max(1)),
+        max_ms: millis(counts.micros_max),
+        watches: counts.watches,
+        lag_revisions: counts.lag,
+        stalled_seconds: counts.stalled_seconds,
+        memory_bytes: counts.memory,
+        ..Row::default()
+    }
 }
 
 fn named(mut row: Row, key: &Key) -> Row {

@@ -22,7 +22,6 @@ const DEFAULT_FLAGS: [&str; 4] = [
 /// A started member that the caller has to run. This is not a stable API: it is for quorate's own
 /// tests, which pause the server's clock and block its threads.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Member {
     /// The server, with its listeners.
     pub server: Server,

@@ -16,7 +16,6 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 
 /// The objects of one timeline.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Catalog {
     /// The timeline.
     pub timeline: Timeline,
@@ -26,7 +25,6 @@ pub struct Catalog {
 
 /// A period in which every point can be restored.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Span {
     /// The full backup with which it starts.
     pub first: Object,
@@ -36,7 +34,6 @@ pub struct Span {
 
 /// Log entries that no object holds.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Gap {
     /// The last object before them.
     pub before: Object,

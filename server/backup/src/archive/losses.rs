@@ -13,7 +13,6 @@ use super::{Archive, Catalog, Error, Mark, Object, Timeline};
 
 /// A timeline that does not continue an earlier one.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Setback {
     /// The last object of the earlier timeline.
     pub end: Object,

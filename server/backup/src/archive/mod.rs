@@ -47,7 +47,6 @@ pub use s3::is_s3_configured;
 
 /// Where an archive is, and the keys for it.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Location {
     /// `s3://BUCKET/PREFIX`, `file:///PATH`, or a path.
     pub url: String,
@@ -66,15 +65,7 @@ pub struct Location {
 }
 
 impl Location {
-    /// A location without keys.
-    pub fn new(url: impl Into<String>) -> Self {
-        Self {
-            url: url.into(),
-            ..Self::default()
-        }
-    }
-
-    /// What [`Archive::open`] would refuse in the recipients and the URL. It creates nothing.
+    /// Validates the recipients and the URL as [`Archive::open`] does, without creating anything.
     #[must_use]
     pub fn check(&self) -> Vec<Error> {
         let store = match self.url.strip_prefix("s3://") {
@@ -88,7 +79,6 @@ impl Location {
 
 /// Why an operation on an archive failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// An object is missing, truncated or altered.
     #[error("the object {name} is damaged: {reason}")]

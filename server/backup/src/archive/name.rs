@@ -9,7 +9,6 @@ use crate::feed::Mark;
 /// One history of one cluster, and the directory that holds it. A restore creates a new cluster.
 /// The number grows if a cluster's log goes back, because its disks were replaced by older copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Timeline {
     /// The cluster's ID.
     pub cluster_id: u64,
@@ -39,7 +38,6 @@ impl fmt::Display for Timeline {
 
 /// A full backup or a log object. It is displayed as its path below the archive's URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Object {
     /// Its timeline.
     pub timeline: Timeline,

@@ -6,7 +6,6 @@ use quorate_core::store::{HistoryLost, Store};
 
 /// A revision next to a restored state.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Neighbor {
     /// The revision.
     pub revision: i64,

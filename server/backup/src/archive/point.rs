@@ -11,7 +11,6 @@ use crate::feed::{Mark, now_ms, time_text};
 
 /// The value of `--at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Point {
     /// The end of the archive.
     Latest,

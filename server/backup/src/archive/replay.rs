@@ -12,7 +12,6 @@ use crate::format::Header;
 
 /// Describes a restored state.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Restored {
     /// The state, with the time of its last entry.
     pub mark: Mark,

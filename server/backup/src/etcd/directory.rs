@@ -41,7 +41,6 @@ const DATABASE_ADVICE: &str =
 
 /// Which of etcd's stores to read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Stores {
     /// Both, as one keyspace.
     #[default]
@@ -54,7 +53,6 @@ pub enum Stores {
 
 /// How to read a data directory.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ReadOptions {
     /// etcd's `--wal-dir`.
     pub wal_dir: Option<PathBuf>,
@@ -72,7 +70,6 @@ pub struct ReadOptions {
 
 /// What a data directory holds.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct DataDir {
     /// The data of the chosen stores.
     pub contents: Contents,

@@ -12,7 +12,6 @@ const OVERHEAD_BYTES: usize = 128;
 
 /// The current state in a snapshot.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Inventory {
     /// The last revision.
     pub revision: i64,

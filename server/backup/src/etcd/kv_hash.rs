@@ -13,7 +13,6 @@ use crate::bolt::read::{Database, Item};
 
 /// The hash of a database's keys and their history.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct KvHash {
     /// The CRC-32C.
     pub hash: u32,

@@ -15,7 +15,6 @@ const BLOCK_BYTES: u64 = 512;
 
 /// An etcd snapshot whose checksum and structure are intact.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct SnapshotFile {
     /// Its data.
     pub contents: Contents,
@@ -33,7 +32,6 @@ pub struct SnapshotFile {
 
 /// The revision of a snapshot at which a move starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MoveStart {
     /// That of the last compaction, so that the copy gets all history that etcd has.
     Compacted,

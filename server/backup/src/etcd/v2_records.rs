@@ -16,7 +16,6 @@ const KEYS: &[u8] = b"/1";
 
 /// etcd's v2 data in the form of a backup.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Import {
     /// The backup's header.
     pub header: Header,

@@ -60,7 +60,6 @@ pub(super) enum Location {
 
 /// What `etcdutl snapshot status` reports.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Totals {
     /// The CRC-32C of all buckets.
     pub hash: u32,
@@ -76,7 +75,6 @@ pub struct Totals {
 
 /// The size of a v3 store.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct V3Summary {
     /// The number of keys that are not deleted.
     pub keys: usize,

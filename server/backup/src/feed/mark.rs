@@ -11,7 +11,6 @@ use super::{numbers, position_text};
 
 /// Identifies a state of the cluster by its log position, v2 index, v3 revision and time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Mark {
     /// The last log entry.
     pub position: LogPosition,

@@ -9,7 +9,6 @@ use crate::tls_fault::TlsFault;
 /// Why a v3 call failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
-#[non_exhaustive]
 pub struct CallError {
     /// Callers decide by this, and never by the message.
     pub kind: ErrorKind,
@@ -21,7 +20,6 @@ pub struct CallError {
 
 /// The errors that callers tell apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ErrorKind {
     /// The member or the connection failed. The call may have been applied.
     Unavailable,

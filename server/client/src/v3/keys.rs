@@ -8,7 +8,6 @@ const ZERO: Bytes = Bytes::from_static(b"\0");
 
 /// A key, or the keys from `key` up to but excluding `end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct KeyRange {
     /// The first key.
     pub key: Bytes,
@@ -90,7 +89,6 @@ impl KeyRange {
 
 /// A key and the keys that continue it with a slash. The subtree `/` has every key.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Subtree {
     /// Without a final slash, so empty for `/`.
     pub root: Vec<u8>,

@@ -12,7 +12,6 @@ use crate::codec::decode;
 
 /// How a request may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Kind {
     /// Must not be applied twice.
     Write,

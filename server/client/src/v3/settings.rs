@@ -12,7 +12,6 @@ use crate::pin::ClusterPin;
 
 /// The settings of a [`Client`](super::Client).
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Settings {
     trust: Trust,
     pub(super) grpc: GrpcSettings,
@@ -39,7 +38,6 @@ pub struct Settings {
 
 /// A user and a password.
 #[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Login {
     /// The user's name.
     pub user: String,
@@ -69,13 +67,6 @@ impl Settings {
     pub fn connection(&self, url: &str) -> Result<GrpcClient, CallError> {
         GrpcClient::with_settings(url, &self.trust, self.grpc)
             .map_err(|message| CallError::new(ErrorKind::Other, message))
-    }
-}
-
-impl Login {
-    /// Creates a login.
-    pub const fn new(user: String, password: String) -> Self {
-        Self { user, password }
     }
 }
 

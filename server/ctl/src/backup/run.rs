@@ -229,8 +229,10 @@ impl Job {
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
         let location = destination.location();
         let (archive, client) = (Archive::open(&location)?, Client::new(options).await?);
-        let mut settings = Settings::default();
-        settings.endpoints = client.seeds().to_vec();
+        let settings = Settings {
+            endpoints: client.seeds().to_vec(),
+            ..Settings::default()
+        };
         Ok(Self {
             settings,
             archive,

@@ -55,10 +55,13 @@ impl Cluster {
             .trust()
             .map_err(|error| Error::new(format!("{role}: {error}")))?;
         let urls = options.endpoint_urls().await?;
-        let mut grpc = GrpcSettings::default();
-        (grpc.ping_interval, grpc.ping_timeout) = (PING_INTERVAL, PING_TIMEOUT);
-        // A new connection may reach a restored source, so the loss of one must count as an outage.
-        grpc.reconnects = false;
+        let grpc = GrpcSettings {
+            ping_interval: PING_INTERVAL,
+            ping_timeout: PING_TIMEOUT,
+            // A new connection may reach a restored source, so losing one must count as an outage.
+            reconnects: false,
+            ..GrpcSettings::default()
+        };
         let attempt_timeout = options.total_timeout.max(ATTEMPT_TIMEOUT_MIN);
         let mut settings = Settings::new(trust, grpc, attempt_timeout);
         settings.pin.clone_from(&options.pin);
@@ -78,7 +81,7 @@ impl Cluster {
                 Some(_) | None => options.user_and_password(given, &prompt)?,
             };
             options.username = Some(format!("{user}:{password}"));
-            settings.logins.push(Login::new(user, password));
+            settings.logins.push(Login { user, password });
         }
         options.check_endpoints(&urls).await?;
         Ok(Self {

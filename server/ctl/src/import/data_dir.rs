@@ -36,12 +36,14 @@ impl Conversion {
             ));
         }
         check_not_swapped(data_dir)?;
-        let mut reading = ReadOptions::default();
-        reading.wal_dir = self.wal_dir.clone().filter(|it| !it.as_os_str().is_empty());
-        reading.stores = match self.only.as_deref() {
-            None | Some("both") => Stores::Both,
-            Some("v2") => Stores::V2,
-            Some(_) => Stores::V3,
+        let reading = ReadOptions {
+            wal_dir: self.wal_dir.clone().filter(|it| !it.as_os_str().is_empty()),
+            stores: match self.only.as_deref() {
+                None | Some("both") => Stores::Both,
+                Some("v2") => Stores::V2,
+                Some(_) => Stores::V3,
+            },
+            ..ReadOptions::default()
         };
         let progress = output::byte_progress("Reading", None);
         let source = etcd::read_data_dir(data_dir, &reading, |bytes| progress.inc(bytes));

@@ -284,8 +284,11 @@ mod tests {
             ([600, 600], 2.0, [true, false, true]),
             ([5, 400], 2.0, [true, true, false]),
         ] {
-            let mut report = Report::default();
-            (report.succeeded, report.elapsed) = (2, Duration::from_secs(1));
+            let mut report = Report {
+                succeeded: 2,
+                elapsed: Duration::from_secs(1),
+                ..Report::default()
+            };
             for time in milliseconds {
                 report.service_time.record(time * 1_000_000).unwrap();
             }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::finding::{Advice, Finding, Note, Remedy, TLS_RUNBOOK};
+use super::finding::{Advice, Finding, Note, TLS_RUNBOOK};
 use super::survey::{Member, Survey};
 use super::text::time_left;
 use super::trust::CHANGE_RUNBOOK;
@@ -12,10 +12,7 @@ use crate::status::{Cause, ClientCertificate, StuckClient};
 pub(super) fn check(survey: &Survey) -> impl Iterator<Item = Finding> {
     stuck(survey).filter_map(|(member, cause, message)| {
         let fix = match cause {
-            Cause::Watch => Remedy::RelieveLimit.with(
-                "restart the client, so that it lists the keys again, and keep more history for it",
-                "docs/quoratectl.md#stuck-clients",
-            ),
+            Cause::Watch => Advice::RelieveLimit.with("restart the client, so that it lists the keys again, and keep more history for it").see("docs/quoratectl.md#stuck-clients"),
             Cause::Certificate => Advice::ReplaceCertificate.with("give that client a new one"),
             Cause::Untrusted | Cause::Denied | Cause::Revoked => return None,
         };

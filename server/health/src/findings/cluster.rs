@@ -92,11 +92,10 @@ fn old_cluster(survey: &Survey) -> Option<Finding> {
     let (name, (id, _)) = (member.label(), status.forced_from.as_ref()?);
     let cause =
         format!("the old cluster still runs, or did so seconds ago: {id} has dialed {name}");
-    let mut fix = Advice::StopOneCluster.with(
+    let fix = Advice::StopOneCluster.with(
         "unless this is a rehearsal on a copy, check that the old members have stopped. They do so \
          by themselves when they reach the member that was forced at its old peer URL",
-    );
-    fix.runbook = "docs/standby.md#an-emergency";
+    ).see("docs/standby.md#an-emergency");
     Some(Finding::failure("cluster", cause, fix))
 }
 
@@ -217,8 +216,9 @@ fn behind(name: &str, link: &PeerLink) -> Option<Finding> {
 fn blame_disk(mut problem: Finding, status: &MemberStatus) -> Finding {
     if let Some(seconds) = status.disk_wait_seconds() {
         problem.message += &format!("; it has waited {seconds:.0} s for its disk");
-        let mut fix = Advice::ChangeDisk.with("check that disk, and the kernel's log");
-        fix.runbook = "docs/incidents.md#a-hung-disk";
+        let fix = Advice::ChangeDisk
+            .with("check that disk, and the kernel's log")
+            .see("docs/incidents.md#a-hung-disk");
         problem.fix = Some(fix);
     }
     problem
@@ -367,12 +367,10 @@ fn follow_move(survey: &Survey, name: &str) -> Fix {
         None => "follow the steps for changed addresses, since `member update` needs a leader"
             .to_owned(),
     };
-    let mut fix = Advice::RepairPeerLink.with(format!(
+    Advice::RepairPeerLink.with(format!(
         "if its address has changed, {step}. Otherwise correct its --listen-peer-urls, or the DNS \
          record or UDP forwarding that should lead there"
-    ));
-    fix.runbook = "docs/membership.md#change-all-addresses";
-    fix
+    )).see("docs/membership.md#change-all-addresses")
 }
 
 fn leader(survey: &Survey) -> Finding {
@@ -501,6 +499,7 @@ fn state_hashes(survey: &Survey) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_core::replica::Impairment;
     use serde_json::json;
 
     use super::super::finding::Severity;
@@ -604,6 +603,31 @@ mod tests {
                 "b waits for a snapshot that a cannot read"
             ]
         );
+    }
+
+    #[test]
+    fn a_member_that_has_stepped_aside_blames_itself_unless_it_lacks_a_leader() {
+        for (cause, leader, expected) in [
+            (Impairment::Corrupt, Some("a"), "member"),
+            (Impairment::Lagging, Some("a"), "member"),
+            (Impairment::StalledByFullDisk, Some("a"), "member"),
+            (Impairment::Corrupt, None, "leader"),
+            (Impairment::Isolated, Some("a"), "leader"),
+        ] {
+            let not_ready = format!("read failed: this member has stepped aside because {cause}");
+            let status = json!({ "leader": leader });
+            let own = Report::of(json!({ "id": "b" }), status, Some(&not_ready));
+            let mut peer = Report::of(json!({ "id": "a" }), json!({}), None);
+            peer.state = State::NotQueried;
+            let survey = Survey {
+                reports: vec![peer, own],
+                ..Survey::default()
+            };
+            let findings = check(&survey).into_iter();
+            let failures = findings.filter(|it| it.severity == Severity::Failure);
+            let failed = Vec::from_iter(failures.map(|it| it.check));
+            assert_eq!(failed, [expected], "{cause:?}, leader {leader:?}");
+        }
     }
 
     #[test]

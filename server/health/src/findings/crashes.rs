@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_config::logging::WINDOW;
 use quorate_util::text::counted;
 
-use super::finding::{Finding, Note, Remedy};
+use super::finding::{Advice, Finding, Note};
 use super::survey::Survey;
 use crate::status::MemberStatus;
 
@@ -19,7 +19,9 @@ pub(super) fn check(survey: &Survey) -> impl Iterator<Item = Finding> {
         let (name, count) = (member.label(), within(status, WINDOW));
         let cause = format!("{name} has had {count} unclean stops in the last 10 minutes");
         let fix = "run `quoratectl events`, and read its log and the kernel's at those times";
-        let fix = Remedy::ReadLog.with(fix, "docs/quoratectl.md#what-has-happened");
+        let fix = Advice::ReadLog
+            .with(fix)
+            .see("docs/quoratectl.md#what-has-happened");
         (count >= LOOP_CRASHES_MIN).then(|| Finding::warning("errors", cause, fix).about(member))
     })
 }

@@ -19,7 +19,7 @@ pub enum Severity {
 
 macro_rules! advice {
     ($($name:ident => $runbook:expr,)*) => {
-        /// The kinds of advice of 0.3.0. [`Remedy`] adds the later ones.
+        /// The kinds of advice. A test in `tests/it/ctl/health` follows each one.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
         #[serde(rename_all = "camelCase")]
         pub enum Advice {
@@ -64,34 +64,19 @@ advice! {
     RevokeGuests => "docs/security.md#enable-through-v2",
     StartBackup => "docs/backup.md#continuous-backup",
     RepairBackup => "docs/backup.md#failures-and-gaps",
+    CorrectSettings => "docs/configuration.md",
+    ReadLog => "docs/troubleshooting.md#logged-errors",
+    RelieveLimit => "docs/limits.md",
+    SteadyLeadership => "docs/incidents.md#frequent-elections",
 }
 
 impl Advice {
-    /// The advice in the words of one finding.
+    /// The advice in the words of one finding, with the usual runbook for its kind.
     pub fn with(self, text: impl Into<String>) -> Fix {
-        Remedy::Released(self).with(text, self.runbook())
-    }
-}
-
-/// The kinds of advice. A test in `tests/it/ctl/health` follows each one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-#[serde(rename_all = "camelCase")]
-#[non_exhaustive]
-pub enum Remedy {
-    CorrectSettings,
-    ReadLog,
-    RelieveLimit,
-    SteadyLeadership,
-    #[serde(untagged)]
-    Released(Advice),
-}
-
-impl Remedy {
-    pub(super) fn with(self, text: impl Into<String>, runbook: &'static str) -> Fix {
         Fix {
             fix: text.into(),
             advice: self,
-            runbook,
+            runbook: self.runbook(),
         }
     }
 }
@@ -99,7 +84,7 @@ impl Remedy {
 #[derive(Clone, Debug, Serialize)]
 pub struct Fix {
     pub fix: String,
-    pub advice: Remedy,
+    pub advice: Advice,
     pub runbook: &'static str,
 }
 
@@ -113,6 +98,11 @@ impl Fix {
             fix.runbook = Advice::ReplaceCertificate.runbook();
         }
         fix
+    }
+
+    /// Replaces the usual runbook with a more specific one.
+    pub(super) fn see(self, runbook: &'static str) -> Self {
+        Self { runbook, ..self }
     }
 }
 
@@ -188,7 +178,6 @@ impl Finding {
 
 /// Something that an operator should know, but may have intended. It changes no exit status.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Note {
     pub check: &'static str,
     pub message: String,

@@ -2,7 +2,7 @@
 
 use quorate_util::text::{byte_size, counted};
 
-use super::finding::{Advice, Finding, Note, Remedy};
+use super::finding::{Advice, Finding, Note};
 use super::series::{Selector, all, label, one_of, only, select};
 use super::signals::{REFUSED_BY_RULES, SHARE_EVENTS_MIN};
 use super::survey::{Report, Survey};
@@ -88,7 +88,9 @@ fn blocking_rate(report: &Report, rule: &RuleUse, refused_by_rates: f64) -> Opti
             report.member.label()
         );
         let fix = "raise it with `quoratectl limit set`, or correct the client";
-        let fix = Remedy::RelieveLimit.with(fix, "docs/load.md#limit-a-prefix-or-a-user");
+        let fix = Advice::RelieveLimit
+            .with(fix)
+            .see("docs/load.md#limit-a-prefix-or-a-user");
         Finding::warning("refusals", cause, fix).about(&report.member)
     })
 }

@@ -28,7 +28,7 @@ mod trust;
 
 use std::cmp::Reverse;
 
-pub use finding::{Advice, Finding, Fix, Note, Remedy, Severity};
+pub use finding::{Advice, Finding, Fix, Note, Severity};
 pub use recovery::{Archive, Lag, RestoreTest, Timeline};
 pub use series::{label, samples, series};
 pub use settings::advertised_urls;

@@ -83,8 +83,9 @@ fn disk(name: &str, status: &MemberStatus, free_min: Option<u64>) -> Finding {
 
 fn misplaced_log(name: &str, status: &MemberStatus) -> Option<Finding> {
     let (problem, remedy) = status.misplaced_log.as_ref()?;
-    let mut fix = Advice::ChangeDisk.with(remedy);
-    fix.runbook = "docs/operations.md#a-separate-disk-for-the-log";
+    let fix = Advice::ChangeDisk
+        .with(remedy)
+        .see("docs/operations.md#a-separate-disk-for-the-log");
     Some(Finding::warning(
         "log",
         format!("on {name}, {problem}"),

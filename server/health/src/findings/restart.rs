@@ -2,7 +2,7 @@
 
 use quorate_runtime::internal::PeerErrorKind;
 
-use super::finding::{Finding, Remedy, Severity};
+use super::finding::{Advice, Finding, Severity};
 use super::survey::{Member, Survey};
 use crate::status::{Obstacle, ObstacleKind};
 
@@ -44,7 +44,7 @@ fn obstacle(name: &str, Obstacle { kind, detail }: &Obstacle) -> Finding {
             "check --cert-file, DNS and the firewall; if the change is intended, restart it",
         ),
     };
-    let fix = Remedy::CorrectSettings.with(fix, RUNBOOK);
+    let fix = Advice::CorrectSettings.with(fix).see(RUNBOOK);
     Finding::problem(
         severity,
         "restart",
@@ -83,6 +83,6 @@ fn redial(survey: &Survey, target: &Member) -> Option<Finding> {
             "check its peer URL in `quoratectl member list`, DNS and the firewall",
         ),
     };
-    let fix = Remedy::CorrectSettings.with(fix, RUNBOOK);
+    let fix = Advice::CorrectSettings.with(fix).see(RUNBOOK);
     Some(Finding::problem(severity, "restart", cause, fix))
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_client::parse_duration;
 use quorate_config::ambiguous;
 
-use super::finding::{Finding, Note, Remedy, Severity};
+use super::finding::{Advice, Finding, Note, Severity};
 use super::survey::{Member, Survey};
 use super::text::duration;
 use crate::status::MemberStatus;
@@ -25,7 +25,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         Finding::warning(
             "settings",
             cause,
-            Remedy::CorrectSettings.with(fix, "docs/load.md#quotas"),
+            Advice::CorrectSettings.with(fix).see("docs/load.md#quotas"),
         )
     }));
     let differences = [
@@ -71,7 +71,9 @@ pub fn advertised_urls(survey: &Survey, members: &[Member]) -> Vec<Finding> {
             "where it does not respond"
         };
         let fix = "correct its --advertise-client-urls, which clients use to find the members";
-        let fix = Remedy::CorrectSettings.with(fix, "docs/clustering.md#network-requirements");
+        let fix = Advice::CorrectSettings
+            .with(fix)
+            .see("docs/clustering.md#network-requirements");
         let cause = format!("{name} advertises {urls}, {problem}");
         Finding::warning("settings", cause, fix).about(member)
     });
@@ -101,7 +103,7 @@ fn request_limits(survey: &Survey) -> Option<Finding> {
     })?;
     let cause = format!("some members refuse requests that others accept: {limits}");
     let fix = "give all members the same --max-request-bytes and --max-txn-ops";
-    let fix = Remedy::CorrectSettings.with(fix, "docs/limits.md");
+    let fix = Advice::CorrectSettings.with(fix).see("docs/limits.md");
     Some(Finding::warning("settings", cause, fix))
 }
 
@@ -110,7 +112,9 @@ fn token_keys(survey: &Survey) -> Option<Finding> {
     let cause =
         format!("the members have different JWT keys, so some refuse the others' tokens: {keys}");
     let fix = "give all members the same key in --auth-token, and restart them";
-    let fix = Remedy::CorrectSettings.with(fix, "docs/security.md#json-web-tokens");
+    let fix = Advice::CorrectSettings
+        .with(fix)
+        .see("docs/security.md#json-web-tokens");
     let severity = if survey.running().any(|(_, status)| status.auth_enabled) {
         Severity::Failure
     } else {
@@ -136,7 +140,9 @@ fn peer_schemes(survey: &Survey) -> Option<Finding> {
             plain.join(", ")
         );
         let fix = "finish the change on every member, including `quoratectl member update`";
-        let fix = Remedy::CorrectSettings.with(fix, "docs/security.md#turn-peer-tls-on-or-off");
+        let fix = Advice::CorrectSettings
+            .with(fix)
+            .see("docs/security.md#turn-peer-tls-on-or-off");
         Finding::warning("settings", cause, fix)
     })
 }
@@ -159,7 +165,9 @@ fn timeouts(survey: &Survey) -> Option<Finding> {
              after {timeout:?}"
         );
         let fix = "give all members the same --heartbeat-interval and --election-timeout";
-        let fix = Remedy::CorrectSettings.with(fix, "docs/incidents.md#frequent-elections");
+        let fix = Advice::CorrectSettings
+            .with(fix)
+            .see("docs/incidents.md#frequent-elections");
         Finding::warning("settings", cause, fix)
     })
 }
@@ -174,7 +182,9 @@ fn clocks(survey: &Survey) -> Option<Finding> {
             duration(latest - earliest)
         );
         let runbook = "docs/production.md#machines-and-network";
-        let fix = Remedy::CorrectSettings.with("synchronize the clocks", runbook);
+        let fix = Advice::CorrectSettings
+            .with("synchronize the clocks")
+            .see(runbook);
         Finding::warning("settings", cause, fix)
     })
 }

@@ -218,11 +218,17 @@ impl Report {
         metrics.as_deref().ok()
     }
 
-    /// Whether the member's own disk or lag fails its reads, whatever the state of the leader.
+    /// Whether the member's own disk, lag or diverged state fails its reads, whatever the state of
+    /// the leader. Such a member still takes part in Raft, so it knows the leader.
     pub(super) fn is_held_back(&self) -> bool {
+        const CAUSES: [Impairment; 3] = [
+            Impairment::Lagging,
+            Impairment::StalledByFullDisk,
+            Impairment::Corrupt,
+        ];
+        let names_cause = |checks: &str| CAUSES.iter().any(|it| checks.contains(&it.to_string()));
         matches!(&self.state, State::Running { status, not_ready, .. }
-        if status.disk_wait_seconds().is_some()
-            || not_ready.as_ref().is_some_and(|it| it.contains(&Impairment::Lagging.to_string())))
+        if status.disk_wait_seconds().is_some() || not_ready.as_deref().is_some_and(names_cause))
     }
 
     /// Whether the member runs, and neither the check `read` (a linearizable read) nor the check

@@ -5,12 +5,11 @@ use std::fmt;
 use quorate_util::text::counted;
 use serde::Serialize;
 
-use super::finding::{Finding, Note, Remedy, Severity};
+use super::finding::{Advice, Finding, Note, Severity};
 use super::survey::{Report, State, Survey};
 
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Tolerance {
     /// How many more voters can fail, whichever they are.
     pub failures: u64,
@@ -57,7 +56,7 @@ pub(super) fn check(survey: &Survey, findings: &[Finding]) -> Option<Finding> {
         .member;
     let cause = format!("{tolerance}, because {} is only a learner", learner.label());
     let fix = format!("run `quoratectl member promote {}`", learner.id);
-    let fix = Remedy::CorrectSettings.with(fix, "docs/membership.md");
+    let fix = Advice::CorrectSettings.with(fix).see("docs/membership.md");
     Some(Finding::warning("tolerance", cause, fix))
 }
 

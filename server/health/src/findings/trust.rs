@@ -6,7 +6,7 @@ use std::path::Path;
 use quorate_tls::PemFile;
 use quorate_util::text::counted;
 
-use super::finding::{Finding, Note, Remedy};
+use super::finding::{Advice, Finding, Note};
 use super::settings::difference;
 use super::survey::{Member, Survey};
 use crate::status::{MemberStatus, Trust};
@@ -173,5 +173,9 @@ fn revocations(trust: &Trust) -> String {
 }
 
 fn warning(cause: String, fix: &str, runbook: &'static str) -> Finding {
-    Finding::warning("trust", cause, Remedy::CorrectSettings.with(fix, runbook))
+    Finding::warning(
+        "trust",
+        cause,
+        Advice::CorrectSettings.with(fix).see(runbook),
+    )
 }

@@ -23,7 +23,6 @@ pub use trust::{MemberTrust, Trust, short_name};
 /// The response of `/admin/status`. Missing fields take defaults, so that versions can differ.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct MemberStatus {
     /// The member ID, in hexadecimal.
     pub id: String,
@@ -125,56 +124,44 @@ pub struct MemberStatus {
     /// Likewise.
     pub counters_one_minute_ago: String,
     /// Whether it has certificate files for its peers. This and the following are new in 0.5.0.
-    #[doc(hidden)]
     pub has_peer_certificates: bool,
     /// The values of the flags that members are expected to share.
-    #[doc(hidden)]
     pub settings: BTreeMap<String, String>,
     /// The results of its last rehearsal of a restart.
-    #[doc(hidden)]
     pub obstacles: Vec<Obstacle>,
-    #[doc(hidden)]
+    /// The clients that keep failing in the same way.
     pub stuck_clients: Vec<StuckClient>,
     /// The seconds since each start that followed an unclean stop.
-    #[doc(hidden)]
     pub crash_ages: Vec<u64>,
     /// The time since it last heard from a leader, if it has since its start.
-    #[doc(hidden)]
     pub leader_silence_seconds: Option<u64>,
     /// Whether a member of the cluster in `forced_from` has just dialed it. `None` before 0.5.0.
-    #[doc(hidden)]
     pub old_cluster_runs: Option<bool>,
     /// Its `--listen-peer-urls`, if the membership lists it elsewhere, as after a move.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[doc(hidden)]
     pub unlisted_peer_urls: Vec<String>,
     /// The roles in its applied membership. `None` before 0.5.0.
     pub roles: Option<Roles>,
     /// Its loaded CAs and revocation lists. 0.5.0 reports neither this nor the following.
-    #[doc(hidden)]
     pub trust: Option<MemberTrust>,
-    #[doc(hidden)]
+    /// The certificates of its clients that expire soon.
     pub certificates_to_renew: Vec<ClientCertificate>,
     /// Not in `stuck_clients`, where 0.5.0 would take them for refused certificates.
-    #[doc(hidden)]
     pub denied_clients: Vec<StuckClient>,
-    #[doc(hidden)]
+    /// Whether its data or its log is on a tmpfs, and so is lost at a reboot.
     pub on_tmpfs: bool,
+    /// The role of the cluster in a move from etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[doc(hidden)]
     pub move_role: Option<MoveRole>,
     /// If history is very short: the most seconds that it covers, and the limit that it is nearest.
-    #[doc(hidden)]
     pub short_history: Option<(u64, String)>,
     /// The IDs of all members as of the last entry in its log.
-    #[doc(hidden)]
     pub last_members: BTreeSet<String>,
 }
 
 /// Which members vote, by their IDs.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Roles {
     /// The voters.
     pub voters: BTreeSet<String>,
@@ -189,7 +176,6 @@ pub struct Roles {
 /// The state of the connection to one peer.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct PeerLink {
     /// The peer's member ID.
     pub id: String,
@@ -201,23 +187,19 @@ pub struct PeerLink {
     pub lag_seconds: Option<f64>,
     /// Whether it responds, has disk space and has caught up, as a promotion requires.
     pub ready_to_vote: bool,
-    #[doc(hidden)]
+    /// Whether it needs a snapshot to catch up.
     pub needs_snapshot: bool,
     /// Whether the leader delays writes so that the peer can catch up.
-    #[doc(hidden)]
     pub slows_writes: bool,
     /// The category of `error`.
     pub error_kind: Option<String>,
     /// Why there is no connection.
     pub error: Option<String>,
     /// The category of `redial_error`.
-    #[doc(hidden)]
     pub redial_error_kind: Option<String>,
     /// Why a new connection would fail, although this one works.
-    #[doc(hidden)]
     pub redial_error: Option<String>,
     /// Whether its peer port accepts no TCP connection, although QUIC works.
-    #[doc(hidden)]
     pub tcp_blocked: bool,
 }
 

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// A purge, and one member's progress with it.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct PurgeProgress {
     /// The revision through which history was removed, in decimal.
     pub revision: String,
@@ -21,7 +20,7 @@ pub struct PurgeProgress {
 }
 
 impl PurgeProgress {
-    #[doc(hidden)]
+    /// Describes the status that the runtime reports.
     pub fn of(status: &PurgeStatus) -> Self {
         let (stage, error) = match status.stage {
             PurgeStage::Log => ("log", None),

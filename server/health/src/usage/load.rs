@@ -10,7 +10,6 @@ use super::rules::RuleUse;
 /// A member's load during a period. Each list has the heaviest rows first.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Report {
     /// The member as a whole.
     pub summary: Summary,
@@ -31,7 +30,6 @@ pub struct Report {
 /// A member's totals. They reveal no more than its metrics do.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Summary {
     /// The length of the period.
     pub seconds: f64,
@@ -65,7 +63,6 @@ pub struct Summary {
 /// are the period's peak. Names are escaped as in [`Entry`](super::Entry).
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "docs/load.md describes the columns")]
 pub struct Row {
     #[serde(skip_serializing_if = "Option::is_none")]

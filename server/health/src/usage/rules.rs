@@ -9,7 +9,6 @@ use super::names::{escape, rule_label};
 /// One rule at one member. Names are escaped as in [`Entry`](super::Entry).
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct RuleUse {
     /// Identifies the rule where its name is hidden.
     pub id: u32,

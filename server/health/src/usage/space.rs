@@ -28,7 +28,6 @@ pub struct SpaceQuery {
 /// The response of `/admin/du`.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Space {
     /// The current keys.
     pub keys: Breakdown,
@@ -45,7 +44,6 @@ pub struct Space {
 /// The changes in history, each with the size of its key and of its new and old value.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct HistorySpace {
     /// The numbers and sizes of the changes.
     #[serde(flatten)]
@@ -57,7 +55,6 @@ pub struct HistorySpace {
 /// Keys or changes below a prefix.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Breakdown {
     /// The number of all of them.
     pub count: u64,
@@ -72,7 +69,6 @@ pub struct Breakdown {
 /// One prefix or key.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Entry {
     /// With `\xNN` for invisible bytes, and doubled backslashes.
     pub name: String,

@@ -12,7 +12,6 @@ use crate::process::Process;
 
 /// A quorate or etcd member, running or stopped. Changes take effect at its next start.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Member {
     /// Its `--name`.
     pub name: String,

@@ -155,8 +155,10 @@ fn a_missing_database_is_refused_if_v3_was_used() {
     let ctl = Ctl::new();
     for (name, to) in [("snapshot-killed", "partial"), ("stopped", "complete")] {
         let directory = copy_fixture(name, ctl.path(to));
-        let mut options = ReadOptions::default();
-        options.stores = etcd::Stores::V2;
+        let options = ReadOptions {
+            stores: etcd::Stores::V2,
+            ..ReadOptions::default()
+        };
         let source = etcd::read_data_dir(&directory, &options, |_| {});
         let keys = source.expect("intact").contents.header.keys;
         fs::remove_file(directory.join("member/snap/db")).expect("removed");

@@ -139,7 +139,7 @@ async fn the_initial_check_keeps_a_corrupt_member_from_serving() {
 #[tokio::test]
 async fn a_mismatch_between_two_members_blames_neither() {
     let (mut cluster, id) = start_diverged_cluster().await;
-    // The alarm is not stored, so the two compare anew.
+    // The alarm is not stored, so the two members compare their hashes again after a restart.
     (0..3).for_each(|member| cluster.kill(member));
     for member in [0, 2] {
         cluster.run(member);

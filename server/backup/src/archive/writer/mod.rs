@@ -41,7 +41,6 @@ pub use report::Status;
 
 /// The writer's configuration.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Settings {
     /// The client URLs that the user gave.
     pub endpoints: Vec<String>,
@@ -66,7 +65,6 @@ impl Settings {
 
 /// A point in time, by the monotonic clock and the wall clock of the writer's host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Moment {
     /// The monotonic time since the start. All timers use it.
     pub elapsed: Duration,

@@ -12,7 +12,6 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The writer's state, for its metrics.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Status {
     /// The timeline that is being written.
     pub timeline: Option<Timeline>,

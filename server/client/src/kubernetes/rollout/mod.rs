@@ -41,7 +41,6 @@ pub struct Rollout {
 
 /// The state of a rolling update.
 #[derive(Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Progress {
     /// Whether all pods are updated and available.
     pub is_complete: bool,

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use quorate_util::text::counted;
 
-use super::finding::{Advice, Finding, Remedy, Severity};
+use super::finding::{Advice, Finding, Severity};
 use super::limits::RULE_COUNTERS;
 use super::resources::FSYNC_BUCKETS;
 use super::series::{Matcher, Selector, all, label, one_of, only, select};
@@ -45,12 +45,12 @@ enum Condition {
         limit: f64,
         /// Further PromQL, only for the alert.
         suffix: &'static str,
-        advice: Remedy,
+        advice: Advice,
     },
     /// PromQL for a state that the check finds with code of its own.
     Covered(&'static str),
     /// PromQL for a state that the backup process reports to the members.
-    Reported(&'static str, Remedy),
+    Reported(&'static str, Advice),
 }
 
 #[derive(Clone, Copy)]
@@ -131,7 +131,7 @@ fn errors(name: &str, status: &MemberStatus) -> Vec<Finding> {
         let (count, age) = (counted(error.count, "error"), duration(error.seconds_ago));
         let cause = format!("{name} has logged {count}, {age} ago: {}", error.text);
         let fix = "remove the cause that it names; this finding ends 10 minutes after the last one";
-        let fix = Remedy::ReadLog.with(fix, "docs/troubleshooting.md#logged-errors");
+        let fix = Advice::ReadLog.with(fix);
         Finding::warning("errors", cause, fix)
     });
     findings.collect()
@@ -179,14 +179,16 @@ impl Signal {
         findings.collect()
     }
 
-    fn finding(&self, advice: Remedy, instance: &str, labels: &str, value: f64) -> Finding {
+    fn finding(&self, advice: Advice, instance: &str, labels: &str, value: f64) -> Finding {
         let message = expand(self.summary, |name| match name {
             "instance" => instance.to_owned(),
             "count" => format!("{value:.0}"),
             "percent" => format!("{:.0}%", value * 100.0),
             _ => label(labels, name).to_owned(),
         });
-        let fix = advice.with(self.description.trim_end_matches('.'), self.runbook);
+        let fix = advice
+            .with(self.description.trim_end_matches('.'))
+            .see(self.runbook);
         Finding::warning(self.check, message, fix)
     }
 }

@@ -67,8 +67,11 @@ async fn a_full_backup_is_downloaded_before_its_upload_begins() {
     .concat();
     row.extend(noise);
     let directory = scratch.join("archive");
-    let mut location = Location::new(directory.to_string_lossy());
-    location.creates = true;
+    let location = Location {
+        url: directory.to_string_lossy().into_owned(),
+        creates: true,
+        ..Location::default()
+    };
     let check = Hook(move || assert!(files(&directory).is_empty(), "the upload has begun"));
     // The check runs after the row has been read, and before the eight zeros that end the input.
     let image = io::Cursor::new(row).chain(check).chain(&[0; 8][..]);

@@ -25,7 +25,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use quorate_health::findings::{Advice, Remedy, Severity};
+use quorate_health::findings::{Advice, Severity};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -48,7 +48,7 @@ struct Finding {
     check: String,
     severity: Severity,
     message: String,
-    advice: Option<Remedy>,
+    advice: Option<Advice>,
     #[serde(default)]
     fix: String,
     member: Option<String>,
@@ -64,10 +64,6 @@ impl Findings {
 
     /// The finding that gives this advice.
     fn with(&self, advice: Advice) -> &Finding {
-        self.with_remedy(Remedy::Released(advice))
-    }
-
-    fn with_remedy(&self, advice: Remedy) -> &Finding {
         let found = self.0.iter().find(|it| it.advice == Some(advice));
         found.unwrap_or_else(|| panic!("no {advice:?} in {:?}", self.0))
     }

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use quorate_health::findings::{Advice, Remedy};
+use quorate_health::findings::Advice;
 use tokio::net::TcpStream;
 
 use super::scenarios::{JOIN, OPEN, UNPROTECTED};
@@ -103,7 +103,7 @@ async fn limits_refuse_clients() {
         assert!(is_refused().await);
     }
     let findings = lab.expect("a limit has refused clients").await;
-    assert_contains(&findings.with_remedy(Remedy::RelieveLimit).message, "rate");
+    assert_contains(&findings.with(Advice::RelieveLimit).message, "rate");
 
     let mut lab = Lab::new(Cluster::new(1, &["--max-connections=16"]), UNPROTECTED);
     lab.run(0, &[]);
@@ -115,7 +115,7 @@ async fn limits_refuse_clients() {
     lab.cluster.wait_for_log(0, "connection limit").await;
     drop(sockets);
     let findings = lab.expect("a limit has refused clients").await;
-    let message = &findings.with_remedy(Remedy::RelieveLimit).message;
+    let message = &findings.with(Advice::RelieveLimit).message;
     assert_contains(message, "max-connections");
 }
 
@@ -134,7 +134,7 @@ async fn members_have_different_keys() {
     lab.run(1, &[&other]);
     lab.store_data().await;
     let findings = lab.expect("the JWT keys differ").await;
-    let message = &findings.with_remedy(Remedy::CorrectSettings).message;
+    let message = &findings.with(Advice::CorrectSettings).message;
     assert!(message.contains("HS256") && !message.contains("secret"));
     lab.restart(1, &[&one]).await;
     lab.expect("healthy").await;

@@ -1,7 +1,6 @@
 //! The states of a cluster: what works in each, and what the reports must say.
 
 use quorate_health::findings::Advice::{self, *};
-use quorate_health::findings::Remedy::{self, *};
 use quorate_health::findings::Severity::{self, Failure, Unknown, Warning};
 
 /// What clients experience.
@@ -36,8 +35,6 @@ pub(super) struct State {
     /// Every finding of `doctor` other than `ok`: the name of its check, its severity and its
     /// advice.
     problems: &'static [(&'static str, Severity, Advice)],
-    /// One more, whose advice is newer than [`Advice`].
-    signal: Option<(&'static str, Severity, Remedy)>,
     /// The checks that fail in the running members' own `/admin/health` and metrics, sorted. `None`
     /// if the members do not serve those routes in this state.
     pub(super) seen_by_members: Option<&'static [&'static str]>,
@@ -53,21 +50,13 @@ const fn state(
         service,
         backup: None,
         problems,
-        signal: None,
         seen_by_members: Some(&[]),
     }
 }
 
 impl State {
-    pub(super) fn expected(&self) -> impl Iterator<Item = (&'static str, Severity, Remedy)> {
-        let problems = self.problems.iter();
-        let problems = problems.map(|&(check, severity, it)| (check, severity, Released(it)));
-        problems.chain(self.signal)
-    }
-
-    const fn warns(mut self, check: &'static str, advice: Remedy) -> Self {
-        self.signal = Some((check, Warning, advice));
-        self
+    pub(super) fn expected(&self) -> impl Iterator<Item = (&'static str, Severity, Advice)> {
+        self.problems.iter().copied()
     }
 
     const fn backup(mut self, backup: Backup) -> Self {
@@ -134,7 +123,7 @@ pub(super) const STATES: &[State] = &[
         .seen(&["peers"]),
     state("a member has diverged", Service::Partial,
         &[("member", Failure, Wait), ("state", Failure, ReplaceDiverged)])
-        .seen(&["leader", "state"]),
+        .seen(&["member", "state"]),
 
     state("an initial member is missing", Service::None,
         &[("peers", Failure, StartInitialMembers), NO_ENDPOINT]).not_serving(),
@@ -143,8 +132,9 @@ pub(super) const STATES: &[State] = &[
     state("UDP is blocked", Service::None, &[NO_LEADER, ("peers", Failure, AllowUdp)])
         .seen(&["leader", "peers"]),
     state("a member refuses its peers", Service::Partial,
-        &[("member", Failure, Wait), ("peers", Failure, RepairPeerLink)])
-        .warns("trust", CorrectSettings).seen(&["leader", "peers"]),
+        &[("member", Failure, Wait), ("peers", Failure, RepairPeerLink),
+            ("trust", Warning, CorrectSettings)])
+        .seen(&["leader", "peers"]),
     state("an upgrade is unfinished", Service::Full, &[("format", Warning, Upgrade)]),
 
     state("the disk is full", Service::None, &[("disk", Failure, FreeDisk)]),
@@ -158,10 +148,10 @@ pub(super) const STATES: &[State] = &[
 
     state("a disk hangs", Service::Partial,
         &[("disk", Failure, ChangeDisk), ("member", Failure, ChangeDisk)]).seen(&["member"]),
-    state("checkpoints fail", Service::Full, &[]).warns("errors", ReadLog),
-    state("leaders come and go", Service::Full, &[]).warns("elections", SteadyLeadership),
-    state("a limit has refused clients", Service::Full, &[]).warns("refusals", RelieveLimit),
-    state("the JWT keys differ", Service::Full, &[]).warns("settings", CorrectSettings),
+    state("checkpoints fail", Service::Full, &[("errors", Warning, ReadLog)]),
+    state("leaders come and go", Service::Full, &[("elections", Warning, SteadyLeadership)]),
+    state("a limit has refused clients", Service::Full, &[("refusals", Warning, RelieveLimit)]),
+    state("the JWT keys differ", Service::Full, &[("settings", Warning, CorrectSettings)]),
     state("an endpoint of the backup serves another cluster", Service::Full,
         &[("errors", Warning, CorrectEndpoints)]),
 
