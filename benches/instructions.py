@@ -55,7 +55,7 @@ CHECKED_COLUMNS = ["Driver", "Serving"]
 BASELINE = Path(__file__).with_suffix(".txt")
 # The functions that run on timers. Each is `#[inline(never)]`, and none calls another.
 PERIODIC = [
-    "quorate::admin::metrics::take_sample",
+    "quorate::admin::sampler::take_sample",
     "quorate::admin::rehearsal::Rehearsal::obstacles",
     "quorate::admin::top::close_frame",
     "quorate::admission::budget::Budget::measure",

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::request::Parts;
 use http::{Method, StatusCode};
+use quorate_health::findings::{Advice, Finding, Report, Severity, State, Survey};
 use quorate_runtime::Node;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -18,7 +19,6 @@ use super::own_health::{self, Audience, OwnSurvey};
 use super::status::{self, MemberStatus};
 use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
-use quorate_health::findings::{Advice, Finding, Report, Severity, State, Survey};
 
 /// A scrape waits for the file system. If that hangs, the status must still arrive in time.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,6 +10,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quorate_core::membership::Membership;
 use quorate_core::{NodeId, RequestError};
+use quorate_health::findings::{self, Finding, Report, State, Survey, assess, notes, tolerance};
 use quorate_health::status::public;
 use quorate_runtime::internal::encode_metrics;
 use serde_json::{Value, json};
@@ -20,7 +21,6 @@ use super::{limits, status, top};
 use crate::http::reply::{self, Reply};
 use crate::member::Member;
 use crate::usage::RuleUse;
-use quorate_health::findings::{self, Finding, Report, State, Survey, assess, notes, tolerance};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Audience {

@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 use tokio::time::{timeout, timeout_at};
 
-use crate::admin::{health, metrics, queries, rehearsal, top, traffic};
+use crate::admin::{health, metrics, queries, rehearsal, sampler, top, traffic};
 use crate::admission::Budget;
 use crate::config::Settings;
 use crate::http::body_reader::{ByteBody, pass_over};
@@ -200,7 +200,7 @@ impl Router {
         self.budget
             .count_in(Arc::clone(&member.monitoring.activity));
         spawn(top::sample(Arc::clone(&member), self.budget()));
-        spawn(metrics::sample(Arc::clone(&member)));
+        spawn(sampler::run(Arc::clone(&member)));
         spawn(rehearsal::run(
             Arc::clone(&member),
             self.budget(),
@@ -310,7 +310,7 @@ impl Router {
         };
         match (backend, &self.audience) {
             (Opened::Member { member, .. }, Audience::Scrapers) => match head.uri.path() {
-                "/metrics" => Box::pin(metrics::serve_charged(member, &head, &self.scraper)).await,
+                "/metrics" => Box::pin(metrics::serve(member, &head, &self.scraper)).await,
                 _ => Box::pin(member.probe(&head)).await,
             },
             (

@@ -5,8 +5,8 @@ use http::{Method, StatusCode, Version, header};
 use http_body::Body as _;
 
 use crate::admin::{
-    backup, backup_log, cluster_health, debug, du, events, health, history, limits, metrics, purge,
-    top, traffic,
+    backup, backup_log, cluster_health, debug, du, events, findings, health, history, limits,
+    metrics, purge, top, traffic,
 };
 use crate::admission::Record;
 use crate::config::EtcdVersion;
@@ -144,9 +144,9 @@ impl Member {
             b"/new" => Ok(token::handle(self, head, timer).await),
             b"/version" => Ok(Versions::of(&self.node, enabled.version).serve(&head.method)),
             b"/health" => Ok(self.probe(head).await),
-            b"/metrics" => Ok(metrics::serve_charged(self, head, &self.process.scraper).await),
+            b"/metrics" => Ok(metrics::serve(self, head, &self.process.scraper).await),
             b"/admin/status" => Box::pin(cluster_health::statuses(self, head, enabled.v2)).await,
-            b"/admin/health" => Box::pin(metrics::findings(self, head, enabled.v2)).await,
+            b"/admin/health" => Box::pin(findings::serve(self, head, enabled.v2)).await,
             b"/admin/backup" => backup::download(self, head).await,
             b"/admin/history" => Box::pin(history::changes(self, head)).await,
             b"/admin/du" => Box::pin(du::serve(self, head)).await,

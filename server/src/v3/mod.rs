@@ -1,9 +1,8 @@
 //! The etcd v3 API, as gRPC and as JSON over the same handlers.
 //!
-//! `dispatch` finds a request's method in the table in `methods`. `wire` decodes it and encodes the
-//! response, and `services` has the handlers.
-//!
-//! This module is public only for the fuzz targets. It is not a stable API.
+//! `dispatch` finds a request's method in the table in `methods`. `serve` admits the call and
+//! applies its deadline, and `invoke` runs its handler from `services`. `wire` decodes the
+//! request and encodes the response.
 
 mod api;
 mod audit;
@@ -14,10 +13,12 @@ mod execute;
 pub(crate) mod failover;
 pub mod fuzzing;
 mod history_monitor;
+mod invoke;
 mod methods;
 mod metrics;
 mod report;
 mod request_summary;
+mod serve;
 mod services;
 mod tasks;
 mod wire;

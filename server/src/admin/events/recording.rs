@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::NodeId;
+use quorate_health::findings::{Finding, Severity};
 use quorate_runtime::{Node, View};
 use tokio::time::sleep;
 
 use crate::sync::stopping;
 use crate::telemetry::event_log::{EventLog, Kind};
-use quorate_health::findings::{Finding, Severity};
 
 const CATCH_UP_POLL: Duration = Duration::from_millis(500);
 
