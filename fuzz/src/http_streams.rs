@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use quorate::http::fuzzing::lenient_authority;
-use quorate::http::lenient::LenientStream;
+use quorate::internal::fuzzing::{LenientStream, lenient_authority};
 use tokio::io::{AsyncRead, AsyncWrite as _, Join, ReadBuf, Sink, join, sink};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

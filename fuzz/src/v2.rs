@@ -1,9 +1,10 @@
 //! Fuzzes the parsing of v2 query strings, forms and paths.
 
 use http::Method;
-use quorate::v2::error::Error;
-use quorate::v2::params::{self, Params};
-use quorate::v2::{json, mime, path};
+use quorate::internal::fuzzing::v2::{
+    Error, Params, cleaned_path, decode_path, encode_path, is_form, parse_media_type,
+    write_json_string,
+};
 use quorate_core::store::Path;
 use serde_json::Value as Json;
 
@@ -18,32 +19,32 @@ pub fn v2(data: &[u8]) {
     let (path, query, method, content_type, form) = (line(), line(), line(), line(), line());
     check_path(path);
     let method = Method::from_bytes(method).unwrap_or(Method::PUT);
-    match params::is_form(&method, Some(content_type)) {
-        Ok(is_form) => check_params(&method, query, is_form.then_some(form)),
+    match is_form(&method, Some(content_type)) {
+        Ok(has_form) => check_params(&method, query, has_form.then_some(form)),
         Err(error) => check_error(&error),
     }
     check_params(&method, query, Some(form));
-    if let Ok(media) = mime::parse(content_type) {
+    if let Ok(media) = parse_media_type(content_type) {
         assert!(!media.is_empty() && media.len() <= content_type.len());
     }
     let mut text = Vec::new();
-    json::string(&mut text, form);
+    write_json_string(&mut text, form);
     check_json(&text);
 }
 
 /// Path encoding round-trips, cleaning is idempotent, and a clean path is a key unless too long.
 fn check_path(raw: &[u8]) {
     let mut encoded = Vec::new();
-    path::encode(raw, &mut encoded);
-    let round_tripped = path::decode(&encoded).expect("an encoded path decodes");
+    encode_path(raw, &mut encoded);
+    let round_tripped = decode_path(&encoded).expect("an encoded path decodes");
     assert_eq!(round_tripped, raw);
-    let Ok(decoded) = path::decode(raw) else {
+    let Ok(decoded) = decode_path(raw) else {
         return;
     };
     assert!(decoded.len() <= raw.len());
-    let clean = path::cleaned(&decoded).unwrap_or_else(|| decoded.to_vec());
+    let clean = cleaned_path(&decoded).unwrap_or_else(|| decoded.to_vec());
     assert_eq!(
-        path::cleaned(&clean),
+        cleaned_path(&clean),
         None,
         "cleaning a path twice changes nothing"
     );

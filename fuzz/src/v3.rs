@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::iter::from_fn;
 use std::num::NonZeroUsize;
 
-use quorate::v3::fuzzing::Method;
+use quorate::internal::fuzzing::Method;
 use quorate_core::codec::{decode_frame, encode_frame};
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::backup::{self, Record};

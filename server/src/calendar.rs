@@ -12,19 +12,19 @@ const DRIFT_MAX: u64 = 100_000_000;
 
 /// Maps cluster time to wall-clock time.
 #[derive(Debug, Default)]
-pub struct Calendar {
+pub(crate) struct Calendar {
     /// Nanoseconds from the Unix epoch to cluster time zero; zero before the first observation.
     origin: AtomicU64,
 }
 
 impl Calendar {
     /// Records that the current cluster time is `now`.
-    pub fn observe(&self, now: ClusterTime) {
+    pub(crate) fn observe(&self, now: ClusterTime) {
         self.observe_at(now, unix_nanos(SystemTime::now()));
     }
 
     /// Records that cluster time `now` corresponds to `unix` nanoseconds since the Unix epoch.
-    pub fn observe_at(&self, now: ClusterTime, unix: u64) {
+    pub(crate) fn observe_at(&self, now: ClusterTime, unix: u64) {
         let origin = unix.saturating_sub(now.0);
         // A race between two callers is harmless, because either value is valid.
         if self.origin.load(Ordering::Relaxed).abs_diff(origin) > DRIFT_MAX {
@@ -40,7 +40,7 @@ impl Calendar {
     }
 
     /// Writes the wall-clock time of `moment` in RFC 3339 format.
-    pub fn write(&self, out: &mut Vec<u8>, moment: ClusterTime) {
+    pub(crate) fn write(&self, out: &mut Vec<u8>, moment: ClusterTime) {
         let origin = Duration::from_nanos(self.origin.load(Ordering::Relaxed));
         write_rfc3339(out, origin + Duration::from_nanos(moment.0));
     }
@@ -48,7 +48,7 @@ impl Calendar {
 
 /// Nanoseconds since the Unix epoch; zero before it.
 #[must_use]
-pub fn unix_nanos(time: SystemTime) -> u64 {
+pub(crate) fn unix_nanos(time: SystemTime) -> u64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,31 +1,59 @@
-//! The quorate server: the etcd v2 and v3 APIs in front of one member. This crate translates
-//! requests and responses. Retries, forwarding to the leader and all other decisions belong to
-//! `quorate-core`, where the simulator tests them.
+//! The quorate server, which serves etcd's v2 and v3 APIs, as a library.
+//!
+//! To embed it, parse the server's flags with [`config::parse`], start it with
+//! [`Server::start`](server::Server::start), and run it until a future completes:
+//!
+//! ```no_run
+//! use std::error::Error;
+//! use std::ffi::OsString;
+//!
+//! use quorate::config::{self, Invocation};
+//! use quorate::server::Server;
+//! use quorate::telemetry::logging::LogLevel;
+//!
+//! async fn serve(flags: &[&str], stop: impl Future<Output = ()>) -> Result<(), Box<dyn Error>> {
+//!     let flags = flags.iter().copied().map(OsString::from);
+//!     let Invocation::Serve(mut settings) = config::parse(flags, [])? else {
+//!         return Err("these flags do not start a server".into());
+//!     };
+//!     // Otherwise the server may handle SIGHUP, to reload its certificates.
+//!     settings.ignore_sighup();
+//!     let server = Server::start(&settings, LogLevel::fixed()).await?;
+//!     Ok(server.run(stop).await?)
+//! }
+//! ```
+//!
+//! The server runs on the caller's tokio runtime, and logs to its `tracing` subscriber. Set
+//! `default-features = false` to leave out the feature `ctl`, which adds the program `quoratectl`
+//! with the load generator, S3, age and zstd. For a server inside a test, use `quorate-testing`.
+//! For a member without the etcd APIs, use [`quorate_runtime`].
+//!
+//! # Guide for contributors
+//!
+//! This crate translates requests and responses. Retries, forwarding to the leader and all other
+//! decisions belong to `quorate-core`, where the simulator tests them. The protobuf messages, the
+//! client, the backup formats, the parsing of flags and the health findings are in internal crates.
 //!
 //! Imports point down this table:
 //!
 //! | Modules | Job |
 //! |---|---|
+//! | `internal`, `program` | What our executable, tests and fuzz targets import; `main` |
 //! | [`server`], `start` | A running server and its shutdown; the stages of a start |
-//! | `probes`, [`router`] | The probe thread; the route table |
-//! | [`proxy`], [`gateway`], [`bootstrap`] | Other modes; discovery of a new cluster |
+//! | `probes`, `router` | The probe thread; the route table |
+//! | `proxy`, `gateway`, `bootstrap` | Other modes; discovery of a new cluster |
 //! | `statefulset` | Membership that follows a Kubernetes StatefulSet |
-//! | [`v2`], `v3`, [`admin`], [`version`] | API front ends |
+//! | `v2`, `v3`, `admin`, `version` | API front ends |
 //! | `preflight` | The facts for the decision how to start; the runtime's options |
 //! | `backup_stream` | Sends a backup for either front end |
 //! | `peer_probe` | Finds out which peers are down while there is no leader |
-//! | `member`, [`auth`], [`calendar`] | State shared by handlers; access control; dates |
-//! | [`http`], [`tls`] | Listeners and bodies; certificates |
+//! | `member`, `auth`, `calendar` | State shared by handlers; access control; dates |
+//! | `http`, `tls` | Listeners and bodies; certificates |
 //! | [`telemetry`], `admission` | Logs and metrics; the limits on clients |
 //! | `usage` | Counts by prefix and client, for `du` and `top` |
-//! | [`config`], [`net`] | Flags; sockets and DNS |
+//! | [`config`], `net` | Flags; sockets and DNS |
 //!
-//! The protobuf messages, the client, the backup formats, the parsing of flags and the health
-//! findings are in internal crates. The default feature `ctl` adds the program `quoratectl`, with
-//! the load generator, S3, age and zstd. A program that embeds the server can set
-//! `default-features = false`.
-//!
-//! # Terms
+//! ## Terms
 //!
 //! [`quorate_core`] defines cluster format, cluster time, checkpoint, slice, purge and stepping
 //! aside, and `quorate-backup` defines image, mark and timeline.
@@ -53,7 +81,7 @@
 //! | Ordinal, scale | The number that ends a pod's name; its StatefulSet's number of replicas |
 //! | Surplus | Of a pod: its ordinal is at or above the scale |
 //!
-//! # Invariants
+//! ## Invariants
 //!
 //! - etcd's quirks stay in this crate. The member receives core commands with explicit options.
 //! - Parameters are validated before the member sees a request, so their errors carry index 0.
@@ -66,39 +94,36 @@
 
 #![forbid(unsafe_code)]
 
-pub mod admin;
-#[doc(hidden)]
-pub mod admission;
-pub mod auth;
+mod admin;
+mod admission;
+mod auth;
 mod backup_stream;
-pub mod bootstrap;
-pub mod calendar;
+mod bootstrap;
+mod calendar;
 pub mod config;
 mod console;
 mod etcd_swap;
-pub mod gateway;
-pub mod http;
+mod gateway;
+mod http;
 mod member;
-pub mod net;
+mod net;
 mod parse_work;
 mod peer_probe;
 mod preflight;
 mod probes;
-pub mod proxy;
-pub mod router;
+mod program;
+mod proxy;
+mod router;
 pub mod server;
 mod start;
 mod statefulset;
 mod sync;
 pub mod telemetry;
-pub mod tls;
-#[doc(hidden)]
-pub mod usage;
-pub mod v2;
-#[doc(hidden)]
-pub mod v3;
-pub mod version;
+mod tls;
+mod usage;
+mod v2;
+mod v3;
+mod version;
 
-#[cfg(runbooks_in_main)]
 #[doc(hidden)]
-pub use console::set_runbooks;
+pub mod internal;

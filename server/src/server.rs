@@ -13,9 +13,6 @@ use crate::config::{Listen, Settings};
 use crate::http::http3;
 pub use crate::start::ServeError;
 use crate::start::{Mode, Serving, Started, start};
-// Only for the `quorate` executable.
-#[doc(hidden)]
-pub use crate::start::{dry_run, room_for_connections};
 use crate::statefulset::Pod;
 use crate::telemetry::logging::LogLevel;
 

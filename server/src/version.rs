@@ -62,7 +62,7 @@ pub(crate) fn is_v3_active(node: &Node) -> bool {
 }
 
 /// `GET /version`, for a cluster in the latest format.
-pub fn serve(method: &Method) -> Reply {
+pub(crate) fn serve(method: &Method) -> Reply {
     Versions::in_format(ClusterFormat::LATEST, EtcdVersion::V3_7).serve(method)
 }
 

@@ -1,7 +1,7 @@
 //! Runs the targets that need structured input on their corpora, and on random mutations of them.
 //! Random bytes would not get past the first header.
 
-use quorate::v3::fuzzing::Method;
+use quorate::internal::fuzzing::Method;
 use quorate_core::rng::Rng;
 
 use super::corpus::read_corpus;

@@ -17,7 +17,7 @@ use quorate_core::store::{Consistency, Path, Query};
 use quorate_runtime::internal::Diagnostics;
 use quorate_runtime::{Node, View};
 
-pub use quorate_client::is_probe;
+pub(crate) use quorate_client::is_probe;
 
 use crate::http::query::{has_parameter, parameter};
 use crate::http::reply::{self, Reply};
@@ -63,7 +63,7 @@ pub(crate) fn is_liveness(target: &str) -> bool {
 }
 
 /// `GET /health`, with etcd's parameters `serializable` and `exclude`.
-pub(crate) async fn health_with_query(member: &Member, method: &Method, query: &str) -> Reply {
+pub(crate) async fn serve_health(member: &Member, method: &Method, query: &str) -> Reply {
     if *method != Method::GET {
         return reply::not_allowed("GET");
     }
@@ -256,7 +256,7 @@ pub(crate) async fn while_starting(node: Option<&Node>, head: &Parts) -> Option<
 /// Responds to a probe that arrives during startup; `None` for other requests. Liveness passes,
 /// because bootstrap may wait indefinitely for other members and a restart would not help.
 #[must_use]
-pub fn early(head: &Parts) -> Option<Reply> {
+pub(crate) fn early(head: &Parts) -> Option<Reply> {
     let path = head.uri.path();
     if path == "/health" {
         // The serializable form is a liveness probe.

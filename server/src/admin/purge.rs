@@ -12,7 +12,6 @@ use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError}
 use quorate_core::store::Refusal;
 use quorate_core::store::v3::{Error, Request};
 use quorate_core::{NodeId, RequestError};
-pub use quorate_health::status::PurgeProgress;
 use quorate_runtime::{Node, V3Error};
 use serde_json::{Value, json};
 use tracing::info;

@@ -86,6 +86,7 @@ impl Budget {
     }
 
     /// A budget that limits only the number of connections: its memory is in effect unlimited.
+    #[cfg(test)]
     pub(crate) fn for_connections(connections_max: usize) -> Arc<Self> {
         Self::new(usize::MAX / 4, connections_max)
     }

@@ -9,7 +9,7 @@ use http::StatusCode;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use quorate_core::session::{self, Authorization, Completion, Denial, Identity, Need};
-use quorate_core::store::{Access, Auth, Refusal};
+use quorate_core::store::{Auth, Refusal};
 use quorate_core::{Index, RequestError};
 use quorate_runtime::Node;
 
@@ -25,7 +25,7 @@ pub(crate) const DENIED: &str = "Insufficient credentials";
 
 /// Why a request was not authorized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Denied {
+pub(crate) enum Denied {
     /// The credentials are invalid, or lack the permission.
     Credentials,
     /// The password could not be checked, because too many checks are waiting.
@@ -34,19 +34,19 @@ pub enum Denied {
 
 /// Proof that a request was authorized under one version of the users and roles.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Permit(session::Permit);
+pub(crate) struct Permit(session::Permit);
 
 impl Permit {
     /// The users and roles under which the request was authorized.
     #[must_use]
-    pub fn auth(&self) -> &Auth {
+    pub(crate) fn auth(&self) -> &Auth {
         self.0.auth()
     }
 
     /// The version of those users and roles. A command carries it in `admitted`, and is refused if
     /// they have changed by the time it is applied.
     #[must_use]
-    pub fn at(&self) -> Index {
+    pub(crate) fn at(&self) -> Index {
         self.0.version()
     }
 }
@@ -96,14 +96,6 @@ impl Authorizer<'_> {
         }
         let identified = self.caller().await.admit_identified(self.node).await;
         identified.map_err(|_| Denied::Credentials)
-    }
-
-    /// Authorizes a completed read again if users or roles changed after `permit` was granted.
-    pub(crate) async fn confirm(&self, access: Access<'_>, permit: Permit) -> Result<(), Denied> {
-        if permit.at() != self.node.auth_version() {
-            self.admit(Need::Kinds(access, permit.0.kinds())).await?;
-        }
-        Ok(())
     }
 
     async fn caller(&self) -> Caller {
@@ -190,7 +182,7 @@ impl Claim {
 
 /// The user name in a request's credentials or certificate, without checking any password.
 #[must_use]
-pub fn claimed(head: &Parts) -> Option<String> {
+pub(crate) fn claimed(head: &Parts) -> Option<String> {
     match Credentials::read(&head.headers).ok()? {
         Some(credentials) => Some(credentials.name),
         None => certificate_name(head),
@@ -217,7 +209,7 @@ pub(crate) fn has_valid_credentials(node: &Node, passwords: &Passwords, head: &P
 /// Whether a command was refused only because users or roles changed after it was authorized. This
 /// member has applied that change by then, so it can authorize the command again.
 #[must_use]
-pub fn is_outdated(error: &RequestError) -> bool {
+pub(crate) fn is_outdated(error: &RequestError) -> bool {
     matches!(error, RequestError::Store { error, .. } if error.reason == Refusal::AuthChanged)
 }
 

@@ -1,6 +1,6 @@
 //! Authentication and authorization, independent of any API.
 
-pub mod authorize;
+pub(crate) mod authorize;
 pub(crate) mod caller;
 pub(crate) mod driver;
 pub(crate) mod guests;
@@ -8,7 +8,7 @@ pub(crate) mod jwt;
 pub(crate) mod moving;
 pub(crate) mod outage;
 pub(crate) mod owner;
-pub mod passwords;
+pub(crate) mod passwords;
 pub(crate) mod requirement;
 pub(crate) mod revocation;
 pub(crate) mod token;

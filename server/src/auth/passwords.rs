@@ -67,7 +67,7 @@ const DUMMY_DIGEST: &str = "Zk3xq0V1d9yJ7uPa5sLw2eH8mTn4bRc6gYf1iKo0vXz9jQe7hUd3
 
 /// Why a password could not be checked or hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PasswordError {
+pub(crate) enum PasswordError {
     /// The check has waited too long. The client may retry.
     #[error("quorate: too many pending password checks")]
     Busy,
@@ -81,11 +81,7 @@ pub enum PasswordError {
 
 /// Checks passwords, and tracks the use of the tokens issued for them. Clones share their state.
 #[derive(Clone)]
-pub struct Passwords(Arc<Shared>);
-
-// These impls are part of the released API. They hold because unwinding releases the locks inside.
-impl std::panic::RefUnwindSafe for Passwords {}
-impl std::panic::UnwindSafe for Passwords {}
+pub(crate) struct Passwords(Arc<Shared>);
 
 struct Shared {
     key: hmac::Key,
@@ -135,6 +131,7 @@ impl fmt::Debug for Passwords {
     }
 }
 
+#[cfg(test)]
 impl Default for Passwords {
     fn default() -> Self {
         Self::new(TokenLifetimes::default(), None, DEFAULT_COST.into())
@@ -173,21 +170,6 @@ impl Passwords {
         self.0.jwts.as_ref()
     }
 
-    /// Checks `password` against `hash`, the stored hash of the user `name`. `hash` is `None` if
-    /// that user does not exist.
-    ///
-    /// # Errors
-    ///
-    /// The check has waited too long.
-    pub async fn is_right(
-        &self,
-        name: &str,
-        password: &[u8],
-        hash: Option<&str>,
-    ) -> Result<bool, PasswordError> {
-        self.is_right_from(None, name, password, hash).await
-    }
-
     /// Whether the user exists, and this is its password. A refusal is counted against `record`.
     pub(crate) async fn check_for(
         &self,
@@ -197,15 +179,17 @@ impl Passwords {
         hash: Option<&str>,
     ) -> Result<bool, PasswordError> {
         let address = record.map(|it| it.address());
-        let checked = self.is_right_from(address, name, password, hash).await;
+        let checked = self.is_right(address, name, password, hash).await;
         if let (Some(record), Err(_)) = (record, checked) {
             record.refuse(Limit::Passwords);
         }
         Ok(checked? && hash.is_some())
     }
 
-    /// Like [`is_right`](Self::is_right), and takes turns with the checks of other addresses.
-    async fn is_right_from(
+    /// Checks `password` against `hash`, the stored hash of the user `name`. `hash` is `None` if
+    /// that user does not exist. The checks of different addresses take turns. Fails if the check
+    /// has waited too long.
+    async fn is_right(
         &self,
         address: Option<IpAddr>,
         name: &str,
@@ -276,7 +260,7 @@ impl Passwords {
 
     /// Hashes a new password for storage. A value that is already a hash is returned unchanged, so
     /// that users can be imported.
-    pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
+    pub(crate) async fn hash(&self, password: String) -> Result<String, PasswordError> {
         if is_hash(&password)? {
             return Ok(password);
         }
@@ -454,24 +438,26 @@ mod tests {
         assert!(ours.starts_with("$2b$10$"), "{ours}");
         for hash in [&ours, FROM_ETCD, &argon2_hash("rp")] {
             for _ in 0..2 {
-                let right = passwords.is_right("root", b"rp", Some(hash)).await;
+                let right = passwords.is_right(None, "root", b"rp", Some(hash)).await;
                 assert_eq!(right, Ok(true), "{hash}");
             }
         }
-        let wrong = passwords.is_right("root", b"rq", Some(&ours)).await;
+        let wrong = passwords.is_right(None, "root", b"rq", Some(&ours)).await;
         assert_eq!(wrong, Ok(false));
     }
 
     #[tokio::test]
     async fn a_started_check_finishes_after_the_client_disconnects() {
         let passwords = Passwords::default();
-        let check_in_progress = passwords.is_right("root", b"rq", Some(FROM_ETCD));
+        let check_in_progress = passwords.is_right(None, "root", b"rq", Some(FROM_ETCD));
         let hung_up = tokio::time::timeout(Duration::from_millis(1), check_in_progress).await;
         assert!(hung_up.is_err(), "a check takes longer");
         let queues = &passwords.0.queues;
         let busy = queues.iter().filter(|it| it.try_lock().is_err());
         assert_eq!(busy.count(), 1, "the user's queue is still occupied");
-        let again = passwords.is_right("root", b"rq", Some(FROM_ETCD)).await;
+        let again = passwords
+            .is_right(None, "root", b"rq", Some(FROM_ETCD))
+            .await;
         assert_eq!(again, Ok(false));
     }
 
@@ -513,7 +499,7 @@ mod tests {
     async fn a_thousand_clients_behind_one_address_log_in_at_once() {
         let (passwords, address) = (Passwords::default(), Some([10, 0, 0, 1].into()));
         let hash = bcrypt::hash("rp", 4).expect("a valid cost");
-        let logins = (0..1000).map(|_| passwords.is_right_from(address, "a", b"rp", Some(&hash)));
+        let logins = (0..1000).map(|_| passwords.is_right(address, "a", b"rp", Some(&hash)));
         let results = futures_util::future::join_all(logins).await;
         assert_eq!(results, [Ok(true); 1000]);
     }
@@ -524,7 +510,7 @@ mod tests {
         let hash = bcrypt::hash("rp", 4).expect("a valid cost");
         let check = async |host: u8, password: String| {
             let (address, password) = (Some([10, 0, 0, host].into()), password.as_bytes());
-            (passwords.is_right_from(address, "root", password, Some(&hash))).await
+            (passwords.is_right(address, "root", password, Some(&hash))).await
         };
         for host in 0..30 {
             assert_eq!(check(host, format!("first {host}")).await, Ok(false));
@@ -550,7 +536,7 @@ mod tests {
         let hash = bcrypt::hash("rp", 4).expect("a valid cost");
         let check = async |host: u8, password: String| {
             let (address, password) = (Some([10, 0, 0, host].into()), password.as_bytes());
-            (passwords.is_right_from(address, "root", password, Some(&hash))).await
+            (passwords.is_right(address, "root", password, Some(&hash))).await
         };
         let guesses = (0..500).map(|number| Box::pin(check(1, number.to_string())));
         let mut guesses: Vec<_> = guesses.collect();

@@ -20,7 +20,7 @@ const KEYLESS_CALLS: [&str; 5] = [
 const KEYLESS_ADMIN_ROUTES: [&[u8]; 3] = [b"status", b"health", b"members"];
 
 /// The variable that asks for authentication, if one is set.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct AuthRequirement(Option<&'static str>);
 
 impl AuthRequirement {

@@ -14,7 +14,7 @@ use tracing::info;
 use crate::config::{BootstrapMethod, Cluster, UsageError};
 use discovery::{Candidate, Discovery};
 
-pub use discovery::DiscoveryError;
+pub(crate) use discovery::DiscoveryError;
 
 /// How long a starting proxy waits for the discovery service to validate its token.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ pub enum BootstrapError {
 
 /// Determines the initial members for an uninitialized member. Waits as long as necessary for the
 /// discovery service or DNS.
-pub async fn initial_members(
+pub(crate) async fn initial_members(
     cluster: &Cluster,
     member: &quorate_runtime::Options,
 ) -> Result<Cluster, BootstrapError> {
@@ -54,7 +54,7 @@ pub async fn initial_members(
 
 /// Finds the cluster's peer URLs from the flags, the discovery service or DNS, without registering
 /// as a member. Used by proxies. An error is one line.
-pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
+pub(crate) async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
     match &cluster.way {
         BootstrapMethod::Listed => Ok(cluster.members.values().flatten().cloned().collect()),
         BootstrapMethod::Discovery { url, .. } => {
@@ -70,7 +70,7 @@ pub async fn peer_urls(cluster: &Cluster) -> Result<Vec<String>, String> {
 
 /// Fails if a new proxy's discovery token is not valid, or the service refuses the credentials.
 /// Passes if the service does not respond in time.
-pub async fn check_token(cluster: &Cluster) -> Result<(), BootstrapError> {
+pub(crate) async fn check_token(cluster: &Cluster) -> Result<(), BootstrapError> {
     if let BootstrapMethod::Discovery { url, .. } = &cluster.way {
         let mut discovery = Discovery::new(url, cluster)?;
         // An unresponsive service is not an error here, because the proxy keeps retrying later.

@@ -28,10 +28,8 @@ use crate::net::tcp;
 use crate::sync::lock;
 use activity::LastActivity;
 use pool::{Endpoint, Pool};
-use source::Endpoints;
+use source::{Endpoints, SourceError};
 use verify::Verifier;
-
-pub use source::SourceError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 

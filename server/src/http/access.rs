@@ -11,7 +11,7 @@ use http::{Method, StatusCode};
 use quorate_util::LogThrottle;
 use tracing::warn;
 
-pub use super::cross_site::OverTls;
+pub(crate) use super::cross_site::OverTls;
 use super::cross_site::{self, Certified};
 use super::reply::{self, Reply};
 use crate::config::{Hosts, Origins, origin};
@@ -39,7 +39,7 @@ static LOG_THROTTLE: LogThrottle = LogThrottle::new(1, Duration::from_secs(10));
 
 /// Applies `--cors` and `--host-whitelist` to requests.
 #[derive(Clone, Debug)]
-pub struct AccessPolicy {
+pub(crate) struct AccessPolicy {
     origins: Origins,
     hosts: Hosts,
 }
@@ -47,7 +47,7 @@ pub struct AccessPolicy {
 impl AccessPolicy {
     /// Creates a policy from the values of the two flags.
     #[must_use]
-    pub const fn new(origins: Origins, hosts: Hosts) -> Self {
+    pub(crate) const fn new(origins: Origins, hosts: Hosts) -> Self {
         Self { origins, hosts }
     }
 
@@ -55,7 +55,7 @@ impl AccessPolicy {
     /// which a page resolves its own name to this server so that the browser treats both as one
     /// origin.
     #[must_use]
-    pub fn refuse(&self, head: &Parts) -> Option<Reply> {
+    pub(crate) fn refuse(&self, head: &Parts) -> Option<Reply> {
         // A foreign page cannot get a certificate for its name onto this server.
         if head.extensions.get::<OverTls>().is_some() {
             return None;
@@ -110,7 +110,7 @@ impl AccessPolicy {
     }
 
     /// Adds the CORS headers if the request's origin may read the response.
-    pub fn allow(&self, head: &Parts, fields: &mut HeaderMap) {
+    pub(crate) fn allow(&self, head: &Parts, fields: &mut HeaderMap) {
         let allowed = match &self.origins {
             Origins::Any => HeaderValue::from_static("*"),
             Origins::Listed(origins) if origins.is_empty() => return,

@@ -11,7 +11,7 @@ pub(crate) type PollFrame<E> = Poll<Option<Result<Frame<Bytes>, E>>>;
 
 /// The body of a response.
 #[derive(Debug)]
-pub enum Body {
+pub(crate) enum Body {
     /// No body.
     Empty,
     /// A body that is already in memory.
@@ -37,7 +37,7 @@ impl Body {
 /// The source of a body ended early. The connection is reset, so that the client retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the member stopped")]
-pub struct Aborted;
+pub(crate) struct Aborted;
 
 /// Produces the encoded events of a watch.
 pub(crate) trait EventSource: Debug + Send + Sync {
@@ -48,7 +48,7 @@ pub(crate) trait EventSource: Debug + Send + Sync {
 
 /// The open-ended body of a watch.
 #[derive(Debug)]
-pub struct EventBody {
+pub(crate) struct EventBody {
     source: Box<dyn EventSource>,
     /// Cached after each poll, because the public accessor is `const`.
     is_over: bool,
@@ -63,7 +63,10 @@ impl EventBody {
     }
 
     /// Polls for the next chunk.
-    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Aborted>>> {
+    pub(crate) fn poll(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Aborted>>> {
         let chunk = self.source.poll(context);
         self.is_over = self.source.is_over();
         chunk
@@ -71,31 +74,31 @@ impl EventBody {
 
     /// Whether the last chunk has been returned.
     #[must_use]
-    pub const fn is_over(&self) -> bool {
+    pub(crate) const fn is_over(&self) -> bool {
         self.is_over
     }
 }
 
 /// A body that is produced frame by frame.
-pub struct StreamedBody {
+pub(crate) struct StreamedBody {
     source: Pin<Box<dyn http_body::Body<Data = Bytes, Error = Aborted> + Send + Sync>>,
 }
 
 impl StreamedBody {
     /// Polls for the next frame.
-    pub fn poll(&mut self, context: &mut Context<'_>) -> PollFrame<Aborted> {
+    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> PollFrame<Aborted> {
         self.source.as_mut().poll_frame(context)
     }
 
     /// Whether the last frame has been returned.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.source.is_end_stream()
     }
 
     /// Bounds on the remaining length.
     #[must_use]
-    pub fn size_hint(&self) -> SizeHint {
+    pub(crate) fn size_hint(&self) -> SizeHint {
         self.source.size_hint()
     }
 }

@@ -53,7 +53,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> ByteBody for B {}
 
 /// Why a request body could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BodyError {
+pub(crate) enum BodyError {
     /// The body exceeds the size limit.
     #[error("http: POST too large")]
     TooLarge,
@@ -69,8 +69,8 @@ pub enum BodyError {
 }
 
 /// Reads request bodies. All connections share one reader, which limits their total memory.
-#[derive(Clone, Debug)]
-pub struct BodyReader {
+#[derive(Debug)]
+pub(crate) struct BodyReader {
     body_bytes_max: usize,
     /// Sends large response bodies, under its own limits on memory and time.
     pub(crate) streamer: Arc<Streamer>,
@@ -83,7 +83,7 @@ impl BodyReader {
     /// frames count against `total_bytes_max` until they are dropped, and fail with
     /// [`BodyError::Busy`] beyond it.
     #[must_use]
-    pub fn new(body_bytes_max: usize, total_bytes_max: usize) -> Self {
+    pub(crate) fn new(body_bytes_max: usize, total_bytes_max: usize) -> Self {
         Self {
             body_bytes_max,
             streamer: Arc::default(),
@@ -91,18 +91,7 @@ impl BodyReader {
         }
     }
 
-    /// Reads a whole body. `waits` means that the client sent `Expect: 100-continue`.
-    ///
-    /// # Errors
-    ///
-    /// See [`BodyError`]. Part of the body may remain unread.
-    pub async fn read<B>(&self, body: B, waits: bool) -> Result<Bytes, BodyError>
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
-        self.read_charged(body, waits, None, None).await
-    }
-
+    /// Reads a whole body, and charges it to the request. After an error, a part may remain unread.
     pub(crate) fn read_for(
         &self,
         head: &Parts,
@@ -293,7 +282,7 @@ async fn report_silence<F: Future + Unpin>(record: Option<&Record>, mut frame: F
 
 /// Discards the rest of a body if it is small and arrives soon. Otherwise the connection closes
 /// after the response.
-pub async fn pass_over<B>(body: &mut B)
+pub(crate) async fn pass_over<B>(body: &mut B)
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
@@ -312,6 +301,13 @@ mod tests {
 
     use super::*;
     use crate::http::body::Body;
+
+    impl BodyReader {
+        /// Reads a body that has no record. `waits` stands for `Expect: 100-continue`.
+        async fn read(&self, body: impl ByteBody, waits: bool) -> Result<Bytes, BodyError> {
+            self.read_charged(body, waits, None, None).await
+        }
+    }
 
     fn pieces(pieces: &[&'static str]) -> impl ByteBody + use<> {
         let frame = |it: &&'static str| Ok::<_, Infallible>(Frame::data((*it).into()));

@@ -70,43 +70,30 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(100);
 pub(super) type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Responds to the requests that listeners receive.
-pub trait Handler: Clone + Send + Sync + 'static {
+pub(crate) trait Handler: Clone + Send + Sync + 'static {
     /// Responds to one request.
-    fn handle(
-        &self,
-        request: Request<impl RequestBody>,
-        connection: &Connection,
-    ) -> impl Future<Output = Reply> + Send;
-
-    /// The entry point for listeners. A handler can override it to take the record from the body.
-    fn handle_incoming<'a>(
+    fn handle<'a>(
         &'a self,
-        mut request: Request<Incoming>,
+        request: Request<Incoming>,
         connection: &'a Connection,
-    ) -> BoxFuture<'a, Reply> {
-        if let Some(record) = request.body().record.clone() {
-            request.extensions_mut().insert(record);
-        }
-        Box::pin(self.handle(request, connection))
-    }
+    ) -> BoxFuture<'a, Reply>;
 
     /// Whether an HTTP/1 request to `path` is canceled when its client closes the sending side.
     fn cancels_on_eof(&self, path: &str) -> bool;
 
     /// The handler for `--listen-client-http-urls`.
     #[must_use]
-    fn for_http_urls(&self) -> Self {
-        self.clone()
-    }
+    fn for_http_urls(&self) -> Self;
 
     /// How long a new HTTP/2 connection waits for the server's preface, if at all.
-    fn handshake_delay(&self) -> Option<Duration> {
-        None
-    }
+    fn handshake_delay(&self) -> Option<Duration>;
 }
 
 /// A request body that a streaming response can keep reading.
-pub trait RequestBody: http_body::Body<Data = Bytes, Error: Send> + Unpin + Send + 'static {}
+pub(crate) trait RequestBody:
+    http_body::Body<Data = Bytes, Error: Send> + Unpin + Send + 'static
+{
+}
 
 impl<B: http_body::Body<Data = Bytes, Error: Send> + Unpin + Send + 'static> RequestBody for B {}
 
@@ -296,10 +283,7 @@ impl<H: Handler> Session<H> {
         if let Some(name) = &self.name {
             request.extensions_mut().insert(name.clone());
         }
-        let mut handler = self
-            .service
-            .handler
-            .handle_incoming(request, &self.connection);
+        let mut handler = self.service.handler.handle(request, &self.connection);
         let handled = poll_fn(|context| match handler.as_mut().poll(context) {
             Poll::Ready(reply) => Poll::Ready(Some(reply)),
             Poll::Pending => record.poll_ended(context).map(|()| None),

@@ -27,7 +27,7 @@ pub(super) struct Certified;
 
 /// An extension of requests that arrived over TLS.
 #[derive(Clone, Copy, Debug)]
-pub struct OverTls;
+pub(crate) struct OverTls;
 
 /// Whether a page of another origin caused this request. Another port or subdomain counts too.
 pub(crate) fn is_cross_site(head: &Parts) -> bool {

@@ -2,7 +2,6 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::task::Poll;
@@ -15,7 +14,7 @@ const WAITING_BYTES: usize = 2 << 10;
 
 /// A handle to the client connection that carries a request.
 #[derive(Clone, Debug)]
-pub struct Connection(pub(super) Arc<State>);
+pub(crate) struct Connection(pub(super) Arc<State>);
 
 #[derive(Debug)]
 pub(super) struct State {
@@ -32,9 +31,6 @@ pub(super) struct State {
     /// For HTTP/2, the input that requests have taken out of h2, and their handlers have not read.
     pub(super) unread_bytes: AtomicUsize,
 }
-
-// The released `Connection` is unwind safe. A panic leaves no field half updated.
-impl RefUnwindSafe for State {}
 
 impl Connection {
     pub(super) fn new(budget: &Arc<Budget>, client: Option<SocketAddr>) -> Self {
@@ -96,6 +92,7 @@ impl Connection {
     }
 }
 
+#[cfg(test)]
 impl Default for Connection {
     fn default() -> Self {
         Self::new(&Budget::for_connections(1), None)

@@ -23,7 +23,7 @@ const PROGRESS_BYTES: usize = 16 << 10;
 
 /// The one type of request body for which the routes are compiled.
 #[derive(Debug)]
-pub struct Incoming {
+pub(crate) struct Incoming {
     source: Source,
     /// `None` unless a listener has received the request.
     pub(crate) record: Option<Record>,

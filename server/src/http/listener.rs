@@ -26,7 +26,7 @@ use crate::tls::DeferredTls;
 
 /// The bound sockets for a set of listen URLs.
 #[derive(Debug)]
-pub struct Listeners(Vec<Listener>);
+pub(crate) struct Listeners(Vec<Listener>);
 
 #[derive(Debug)]
 struct Listener {
@@ -69,7 +69,7 @@ impl Listeners {
     /// # Panics
     ///
     /// Outside a tokio runtime.
-    pub fn bind(urls: &[Listen]) -> Result<Self, BindError> {
+    pub(crate) fn bind(urls: &[Listen]) -> Result<Self, BindError> {
         Self::bind_among(urls, urls)
     }
 
@@ -111,7 +111,7 @@ impl Listeners {
     ///
     /// Outside a tokio runtime.
     #[must_use]
-    pub fn bind_spare(urls: &[Listen]) -> Self {
+    pub(crate) fn bind_spare(urls: &[Listen]) -> Self {
         let mut listeners = Vec::new();
         for url in urls {
             match Self::bind_among(std::slice::from_ref(url), urls) {
@@ -171,7 +171,7 @@ impl Listeners {
     /// # Errors
     ///
     /// A socket's address cannot be read.
-    pub fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+    pub(crate) fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let mut addresses = Vec::new();
         for bound in &self.0 {
             if let (Address::Tcp(configured), Acceptor::Tcp(listener)) =
@@ -196,21 +196,8 @@ impl Listeners {
     }
 
     /// Serves until `stop` becomes true, then waits up to `grace` for connections to finish their
-    /// requests. TLS handshakes wait until `tls` is set.
-    pub async fn serve(
-        self,
-        handler: &Arc<impl Handler>,
-        tls: &DeferredTls,
-        connections_max: usize,
-        stop: watch::Receiver<bool>,
-        grace: Duration,
-    ) {
-        let budget = Budget::for_connections(connections_max);
-        self.serve_within(budget, handler, tls, stop, grace).await;
-    }
-
-    /// Like [`Listeners::serve`], and charges the connections to `budget`.
-    pub(crate) async fn serve_within(
+    /// requests. Connections are charged to `budget`. TLS handshakes wait until `tls` is set.
+    pub(crate) async fn serve(
         self,
         budget: Arc<Budget>,
         handler: &Arc<impl Handler>,

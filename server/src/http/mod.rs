@@ -1,13 +1,13 @@
 //! HTTP server plumbing, independent of any API.
 
 mod accept;
-pub mod access;
-pub mod body;
-pub mod body_reader;
+pub(crate) mod access;
+pub(crate) mod body;
+pub(crate) mod body_reader;
 pub(crate) mod client_library;
 mod connection;
 pub(crate) mod cross_site;
-pub mod fuzzing;
+pub(crate) mod fuzzing;
 pub(crate) mod grpc_metadata;
 mod handle;
 mod http2;
@@ -19,13 +19,13 @@ mod meter;
 mod outgoing;
 pub(crate) mod query;
 mod quirks;
-pub mod reply;
+pub(crate) mod reply;
 pub(crate) mod streaming;
 pub(crate) mod wake_filter;
 pub(crate) mod websocket;
 
-pub use connection::{Handler, RequestBody};
-pub use handle::Connection;
+pub(crate) use connection::{Handler, RequestBody};
+pub(crate) use handle::Connection;
 pub(crate) use incoming::Incoming;
-pub use listener::{BindError, Listeners};
-pub use quirks::lenient;
+pub(crate) use listener::{BindError, Listeners};
+pub(crate) use quirks::lenient;

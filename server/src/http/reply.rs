@@ -9,17 +9,17 @@ use super::body::Body;
 use super::json as write;
 
 /// An HTTP response.
-pub type Reply = Response<Body>;
+pub(crate) type Reply = Response<Body>;
 
 /// The content type of JSON responses.
-pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
+pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The content type of plain-text responses.
-pub const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 /// A response with a complete body of the content type `kind`.
 #[must_use]
-pub fn full(status: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Reply {
+pub(crate) fn full(status: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Reply {
     let mut reply = Reply::new(Body::Full(body.into()));
     *reply.status_mut() = status;
     // A key response has six headers, and the map grows before it is full.
@@ -30,13 +30,13 @@ pub fn full(status: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Re
 
 /// A JSON response.
 #[must_use]
-pub fn json(status: StatusCode, document: impl Into<Bytes>) -> Reply {
+pub(crate) fn json(status: StatusCode, document: impl Into<Bytes>) -> Reply {
     full(status, JSON, document)
 }
 
 /// A response without a body.
 #[must_use]
-pub fn empty(status: StatusCode) -> Reply {
+pub(crate) fn empty(status: StatusCode) -> Reply {
     let mut reply = Reply::new(Body::Empty);
     *reply.status_mut() = status;
     reply
@@ -44,7 +44,7 @@ pub fn empty(status: StatusCode) -> Reply {
 
 /// Adds the `Server` header with quorate's name and version.
 #[must_use]
-pub fn signed(mut reply: Reply) -> Reply {
+pub(crate) fn signed(mut reply: Reply) -> Reply {
     let server = HeaderValue::from_static(concat!("quorate/", env!("CARGO_PKG_VERSION")));
     reply.headers_mut().insert(header::SERVER, server);
     reply
@@ -52,7 +52,7 @@ pub fn signed(mut reply: Reply) -> Reply {
 
 /// An error response of an endpoint other than the keys API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub(crate) struct Failure {
     status: StatusCode,
     text: String,
 }
@@ -60,32 +60,32 @@ pub struct Failure {
 impl Failure {
     /// Creates an error with this status and message.
     #[must_use]
-    pub fn new(status: StatusCode, text: impl Into<String>) -> Self {
+    pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
         let text = text.into();
         Self { status, text }
     }
 
     /// 400 Bad Request.
     #[must_use]
-    pub fn bad(text: impl Into<String>) -> Self {
+    pub(crate) fn bad(text: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
     /// 404 Not Found.
     #[must_use]
-    pub fn missing(text: impl Into<String>) -> Self {
+    pub(crate) fn missing(text: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, text)
     }
 
     /// 503 Service Unavailable. The client may retry soon.
     #[must_use]
-    pub fn busy(text: impl Into<String>) -> Self {
+    pub(crate) fn busy(text: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 
     /// 500 Internal Server Error.
     #[must_use]
-    pub fn refused(text: impl Into<String>) -> Self {
+    pub(crate) fn refused(text: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     }
 
@@ -101,7 +101,7 @@ impl Failure {
 
     /// Builds the response, whose body is `{"message": …}`.
     #[must_use]
-    pub fn reply(&self) -> Reply {
+    pub(crate) fn reply(&self) -> Reply {
         let mut document = br#"{"message":"#.to_vec();
         write::string(&mut document, self.text.as_bytes());
         document.push(b'}');
@@ -115,25 +115,25 @@ impl Failure {
 
 /// The response for an unknown path.
 #[must_use]
-pub fn not_found() -> Reply {
+pub(crate) fn not_found() -> Reply {
     go_error(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
 /// The response for an unsupported method. `allow` lists the supported ones.
 #[must_use]
-pub fn not_allowed(allow: &'static str) -> Reply {
+pub(crate) fn not_allowed(allow: &'static str) -> Reply {
     with_header(method_not_allowed(), header::ALLOW, allow)
 }
 
 /// Like [`not_allowed`], without an `Allow` header.
 #[must_use]
-pub fn method_not_allowed() -> Reply {
+pub(crate) fn method_not_allowed() -> Reply {
     go_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
 }
 
 /// The response for a host that is not in `--host-whitelist`.
 #[must_use]
-pub fn misdirected(host: &str) -> Reply {
+pub(crate) fn misdirected(host: &str) -> Reply {
     let text = format!(
         "Host {host:?} is not in --host-whitelist, which protects against DNS rebinding. Add the \
          host there, or use TLS.\n"
@@ -143,7 +143,7 @@ pub fn misdirected(host: &str) -> Reply {
 
 /// The response to a malformed request. It closes the connection.
 #[must_use]
-pub fn bad_request(why: &str) -> Reply {
+pub(crate) fn bad_request(why: &str) -> Reply {
     let text = format!("400 Bad Request{why}");
     let reply = full(StatusCode::BAD_REQUEST, TEXT, text);
     with_header(reply, header::CONNECTION, "close")
@@ -151,7 +151,7 @@ pub fn bad_request(why: &str) -> Reply {
 
 /// Redirects a request with a non-canonical path to `location`.
 #[must_use]
-pub fn redirect(method: &Method, location: &str) -> Reply {
+pub(crate) fn redirect(method: &Method, location: &str) -> Reply {
     let mut reply = empty(StatusCode::MOVED_PERMANENTLY);
     if matches!(*method, Method::GET | Method::HEAD) {
         let link = location

@@ -3,5 +3,5 @@
 pub(crate) mod socket;
 pub(crate) mod standby;
 
-pub use quorate_config::dns;
+pub(crate) use quorate_config::dns;
 pub(crate) use quorate_util::tcp;

@@ -58,7 +58,7 @@ impl Probes {
     ) -> impl Future<Output = ()> + use<> {
         let router = Arc::new(router.for_metrics());
         let task = self.0.handle().spawn(async move {
-            let serving = listeners.serve_within(router.budget(), &router, &tls, stop, grace);
+            let serving = listeners.serve(router.budget(), &router, &tls, stop, grace);
             serving.await;
         });
         // The panic hook has already reported any panic.

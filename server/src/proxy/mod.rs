@@ -14,10 +14,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
-use http::{Method, Request, StatusCode};
+use http::{Method, StatusCode};
 use quorate_client::{ApiClient, Connector, Failover, is_discovery};
 use quorate_tls::Reloader;
 use quorate_util::task::spawn_blocking;
@@ -67,7 +66,7 @@ const V3_READS: [&str; 11] = [
 
 /// A running proxy.
 #[derive(Debug)]
-pub struct Proxy {
+pub(crate) struct Proxy {
     is_read_only: bool,
     enable_v2: bool,
     enable_gateway: bool,
@@ -152,20 +151,12 @@ impl Proxy {
         })
     }
 
-    /// Handles a client request of any HTTP version.
-    pub async fn respond<B>(self: &Arc<Self>, request: Request<B>) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
-        let (head, body) = request.into_parts();
-        self.respond_to(&head, body).await
-    }
-
     pub(crate) fn charge_events_to(&self, budget: &Arc<Budget>) {
         self.watches.buffered.charge_to(budget);
     }
 
-    pub(crate) async fn respond_to(self: &Arc<Self>, head: &Parts, body: impl ByteBody) -> Reply {
+    /// Handles a client request of any HTTP version.
+    pub(crate) async fn respond(self: &Arc<Self>, head: &Parts, body: impl ByteBody) -> Reply {
         if let Some(refusal) = self.gatekeeper.refuse(head) {
             return reply::signed(refusal);
         }

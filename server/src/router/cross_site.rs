@@ -3,12 +3,11 @@
 use http::request::Parts;
 use http::{Method, header};
 use quorate_client::is_discovery;
-use tokio::time::timeout;
 
-use super::{Audience, Opened, Router, STARTUP_TIMEOUT, still_starting};
+use super::{Audience, Router};
 use crate::admin::health;
 use crate::http::RequestBody;
-use crate::http::access::{AccessPolicy, Route};
+use crate::http::access::Route;
 use crate::http::body_reader::pass_over;
 use crate::http::reply::{self, Reply};
 
@@ -21,25 +20,12 @@ impl Router {
     ) -> Option<Reply> {
         // Browsers send a host's cookies to all of its ports, so cookies are dropped, not refused.
         head.headers.remove(header::COOKIE);
-        let refusal = match self.access_policy().await {
-            Some(policy) => reply::signed(policy.refuse_cross_site(head, self.route(head))?),
-            None => still_starting(),
-        };
+        let policy = &self.starting.access;
+        let refusal = reply::signed(policy.refuse_cross_site(head, self.route(head))?);
         if !head.headers.contains_key(header::EXPECT) {
             pass_over(body).await;
         }
         Some(refusal)
-    }
-
-    /// The policy of the member or proxy, or `None` if it does not start in time.
-    async fn access_policy(&self) -> Option<&AccessPolicy> {
-        if let Some(starting) = &self.starting {
-            return Some(&starting.access);
-        }
-        match timeout(STARTUP_TIMEOUT, self.backend.wait()).await.ok()? {
-            Opened::Member { member, .. } => Some(&member.gatekeeper),
-            Opened::Proxy(proxy) => Some(&proxy.gatekeeper),
-        }
     }
 
     fn route(&self, head: &Parts) -> Route {

@@ -11,13 +11,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, StatusCode, header};
 use quorate_runtime::Node;
 use quorate_util::task::spawn;
-use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 use tokio::time::{timeout, timeout_at};
 
@@ -53,12 +51,12 @@ const METRICS_CONNECTIONS_MAX: usize = 64;
 
 /// The entry point for requests. Until it is opened, it responds to probes and queues the rest.
 #[derive(Clone, Debug)]
-pub struct Router {
+pub(crate) struct Router {
     backend: Arc<SetOnce<Opened>>,
     audience: Audience,
     http_urls: HttpUrls,
     /// Serves `/version` and `/metrics` until the router is opened.
-    starting: Option<Arc<Starting>>,
+    starting: Arc<Starting>,
     security_log: Arc<SecurityLog>,
     /// Set if the member runs in a Kubernetes `StatefulSet`, whose pods query each other's state.
     pod: Option<Arc<Pod>>,
@@ -77,7 +75,7 @@ enum Opened {
     Member {
         member: Arc<Member>,
         enabled: Enabled,
-        v3: Option<Arc<v3::Api>>,
+        v3: Arc<v3::Api>,
     },
     Proxy(Arc<Proxy>),
 }
@@ -93,25 +91,8 @@ enum Audience {
 }
 
 impl Router {
-    /// Creates a router that queues requests until it is opened.
-    #[must_use]
-    pub fn new() -> Self {
-        Self {
-            backend: Arc::new(SetOnce::new()),
-            audience: Audience::Clients,
-            http_urls: HttpUrls::default(),
-            starting: None,
-            security_log: Arc::default(),
-            pod: None,
-            budget: Budget::for_connections(1),
-            metrics_budget: Budget::for_connections(1),
-            scraper: Scraper::default(),
-            tracer: None,
-        }
-    }
-
-    /// Like [`Router::new`], but also serves `/version` and `/metrics` before it is opened.
-    /// Fails if the audit log cannot be opened.
+    /// Creates a router that serves `/version`, `/metrics` and probes, and queues other requests
+    /// until it is opened. Fails if the audit log cannot be opened.
     pub(crate) fn starting(settings: &Settings, pod: Option<Arc<Pod>>) -> io::Result<Self> {
         let audit_file = settings.audit_log_file.as_deref();
         let limit = settings.client_memory_bytes;
@@ -123,14 +104,16 @@ impl Router {
         };
         let budget = Budget::new(limit - set_aside, settings.connections_max);
         Ok(Self {
-            starting: Some(Arc::new(Starting::new(settings))),
+            backend: Arc::new(SetOnce::new()),
+            audience: Audience::Clients,
+            starting: Arc::new(Starting::new(settings)),
             security_log: Arc::new(SecurityLog::open(audit_file)?),
             pod,
             http_urls: HttpUrls::new(settings),
             tracer: settings.trace.as_ref().and_then(Tracer::start),
             metrics_budget: budget.for_probes(for_metrics, METRICS_CONNECTIONS_MAX),
             budget,
-            ..Self::new()
+            scraper: Scraper::default(),
         })
     }
 
@@ -140,9 +123,7 @@ impl Router {
     }
 
     pub(crate) fn set_starting_member(&self, node: Node) {
-        if let Some(starting) = &self.starting {
-            let _ = starting.node.set(node);
-        }
+        let _ = self.starting.node.set(node);
     }
 
     pub(crate) async fn flush_telemetry(&self) {
@@ -154,7 +135,7 @@ impl Router {
 
     /// A router to the same backend that serves only metrics and health probes.
     #[must_use]
-    pub fn for_metrics(&self) -> Self {
+    pub(crate) fn for_metrics(&self) -> Self {
         Self {
             audience: Audience::Scrapers,
             tracer: None,
@@ -166,7 +147,7 @@ impl Router {
     /// A router to the same backend that serves only the member list, the version and the request
     /// totals. With `common_name`, it requires a client certificate with that name.
     #[must_use]
-    pub fn for_peers(&self, common_name: Option<String>) -> Self {
+    pub(crate) fn for_peers(&self, common_name: Option<String>) -> Self {
         Self {
             audience: Audience::Peers(common_name),
             tracer: None,
@@ -206,7 +187,13 @@ impl Router {
             self.budget(),
             settings.clone(),
         ));
-        let v3 = Some(v3::start(Arc::clone(&member), settings, log));
+        let v3 = v3::start(Arc::clone(&member), settings, log);
+        spawn(queries::serve(
+            member.node.member_queries(),
+            Arc::clone(&member),
+            self.budget(),
+            enabled.v2,
+        ));
         self.set(Opened::Member {
             member,
             enabled,
@@ -215,29 +202,12 @@ impl Router {
     }
 
     fn set(&self, backend: Opened) {
-        if let (
-            Opened::Member {
-                member, enabled, ..
-            },
-            Ok(runtime),
-        ) = (&backend, Handle::try_current())
-        {
-            let (queries, member) = (member.node.member_queries(), Arc::clone(member));
-            runtime.spawn(queries::serve(queries, member, self.budget(), enabled.v2));
-        }
         let opened = self.backend.set(backend);
         assert!(opened.is_ok(), "the router is opened only once");
     }
 
-    /// Responds to any request except a v3 call, which needs [`Handler::handle`].
-    pub async fn respond<B>(&self, request: Request<B>) -> Reply
-    where
-        B: http_body::Body<Data = Bytes> + Unpin,
-    {
-        self.respond_to(request, None).await
-    }
-
-    /// Like [`Router::respond`], without compiling the routes for one more type of body.
+    /// Responds to any request except a v3 call, which needs [`Handler::handle`]. The body is
+    /// boxed, so that the routes are not compiled for one more type of body.
     pub(crate) fn respond_boxed(&self, request: Request<impl RequestBody>) -> BoxFuture<'_, Reply> {
         Box::pin(self.respond_to(request.map(Incoming::unrecorded), None))
     }
@@ -259,15 +229,15 @@ impl Router {
 
     /// Waits until the router is opened, or returns the response to send instead.
     async fn wait_for_backend(&self, head: &Parts) -> Result<&Opened, Box<Reply>> {
-        let node = self.starting.as_ref().and_then(|it| it.node.get());
-        if let Some(reply) = health::while_starting(node, head).await {
+        let starting = &self.starting;
+        if let Some(reply) = health::while_starting(starting.node.get(), head).await {
             return Err(reply.into());
         }
         let opened = self.backend.wait();
-        let Some(starting) = self.starting.as_ref().filter(|_| Starting::serves(head)) else {
+        if !Starting::serves(head) {
             let waited = timeout(STARTUP_TIMEOUT, opened).await;
             return waited.map_err(|_| still_starting().into());
-        };
+        }
         if let Ok(backend) = timeout_at(starting.responds_from, opened).await {
             return Ok(backend);
         }
@@ -348,7 +318,7 @@ impl Router {
                 if let Some(refusal) = admit::for_proxy(&proxy.gatekeeper, &head).await {
                     return refusal;
                 }
-                Box::pin(proxy.respond_to(&head, body)).await
+                Box::pin(proxy.respond(&head, body)).await
             }
         }
     }
@@ -385,7 +355,7 @@ impl Router {
 
     fn v3(&self) -> Option<&Arc<v3::Api>> {
         match (self.backend.get()?, &self.audience) {
-            (Opened::Member { v3, .. }, Audience::Clients) => v3.as_ref(),
+            (Opened::Member { v3, .. }, Audience::Clients) => Some(v3),
             _ => None,
         }
     }
@@ -432,15 +402,8 @@ impl Audience {
 }
 
 impl Handler for Router {
-    async fn handle(&self, request: Request<impl RequestBody>, connection: &Connection) -> Reply {
-        let record = request.extensions().get().cloned();
-        let mut request = request.map(Incoming::unrecorded);
-        request.body_mut().record = record;
-        self.handle_incoming(request, connection).await
-    }
-
     /// The futures are boxed, because an idle HTTP/1 connection keeps memory for this one.
-    fn handle_incoming<'a>(
+    fn handle<'a>(
         &'a self,
         request: Request<Incoming>,
         connection: &'a Connection,
@@ -492,12 +455,6 @@ impl Handler for Router {
         };
         let is_impaired = self.audience == Audience::Clients && member.node.impairment().is_some();
         is_impaired.then_some(v3::failover::HANDSHAKE_DELAY)
-    }
-}
-
-impl Default for Router {
-    fn default() -> Self {
-        Self::new()
     }
 }
 

@@ -174,7 +174,7 @@ impl Member {
             health::serve_readyz(self, head, which).await
         } else {
             let query = head.uri.query().unwrap_or_default();
-            health::health_with_query(self, &head.method, query).await
+            health::serve_health(self, &head.method, query).await
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::preflight::{Plan, Refusal, resources};
 
 /// What a start would do. It prints as lines of `name: value`.
 #[derive(Clone, Debug)]
-pub struct DryRun {
+pub(crate) struct DryRun {
     /// `None` if refused settings leave it unknown.
     data_dir: Option<PathBuf>,
     /// Each of these prevents the start.
@@ -25,7 +25,7 @@ pub struct DryRun {
 /// Decides how to start, which may query the peers, and changes nothing. Blocks, so it must not be
 /// called on a thread that runs async tasks.
 #[must_use]
-pub fn dry_run(settings: &Settings) -> DryRun {
+pub(crate) fn dry_run(settings: &Settings) -> DryRun {
     let refused = &settings.refusals;
     let mut result = DryRun {
         data_dir: None,
@@ -54,7 +54,7 @@ pub fn dry_run(settings: &Settings) -> DryRun {
 impl DryRun {
     /// Whether the start would fail.
     #[must_use]
-    pub fn is_refusal(&self) -> bool {
+    pub(crate) fn is_refusal(&self) -> bool {
         !self.refusals.is_empty()
     }
 

@@ -9,7 +9,7 @@ use crate::config::Settings;
 /// Raises the open file limit to its maximum, and returns how many client connections it allows, up
 /// to `connections_max`. Fails if the limit is too low for the member itself, which must not run
 /// out during a write.
-pub fn room_for_connections(settings: &Settings) -> Result<usize, ServeError> {
+pub(crate) fn room_for_connections(settings: &Settings) -> Result<usize, ServeError> {
     let files = raise_limit();
     let may_be_proxy = settings.proxy.is_wanted
         || settings.cluster.falls_back_to_proxy()

@@ -124,9 +124,9 @@ impl Serving {
             let budget = client_router.budget();
             let peer_budget = budget.for_peers(PEER_BYTES_MAX, PEER_CONNECTIONS_MAX);
             tokio::join!(
-                clients.serve_within(budget, &client_router, &tls, stopping, GRACE),
+                clients.serve(budget, &client_router, &tls, stopping, GRACE),
                 metrics,
-                peers.serve_within(peer_budget, &peer_router, &for_peers, stopped, GRACE)
+                peers.serve(peer_budget, &peer_router, &for_peers, stopped, GRACE)
             );
             client_router.flush_telemetry().await;
         });

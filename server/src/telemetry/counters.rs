@@ -17,8 +17,8 @@ use quorate_storage::metrics::histogram;
 use crate::telemetry::timing::{Kind, Times};
 
 /// Counters since the start of the process.
-#[derive(Clone, Debug)]
-pub struct Counters {
+#[derive(Debug)]
+pub(crate) struct Counters {
     reads: [Reads; 2],
     watchers: Arc<AtomicU64>,
     /// Indexed by `Kind`.
@@ -28,7 +28,6 @@ pub struct Counters {
 }
 
 metrics! {
-    #[derive(Clone)]
     struct Metrics {
         failed: Family<FailureLabel, Counter>
             => "etcd_http_failed", "Failed key requests, excluding watches, by method and status";
@@ -46,13 +45,13 @@ metrics! {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Reads {
     succeeded: Counter,
     failed: Counter,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Requests {
     received: Counter,
     seconds: Histogram,
@@ -68,11 +67,11 @@ struct FailureLabel {
 
 /// Counts a watch as open until it is dropped.
 #[derive(Debug)]
-pub struct Open(Arc<AtomicU64>);
+pub(crate) struct Open(Arc<AtomicU64>);
 
 impl Counters {
     /// Registers the counters. `extensive` adds phase histograms, at a small cost per request.
-    pub fn registered(registry: &mut Registry, extensive: bool) -> Self {
+    pub(crate) fn registered(registry: &mut Registry, extensive: bool) -> Self {
         let metrics = Metrics::registered(registry);
         let reads = |action| Reads {
             succeeded: metrics.reads.get_or_create_owned(&[("action", action)]),
@@ -92,7 +91,7 @@ impl Counters {
     }
 
     /// Counts a successful or failed read.
-    pub fn read(&self, recursive: bool, succeeded: bool) {
+    pub(crate) fn read(&self, recursive: bool, succeeded: bool) {
         let reads = &self.reads[usize::from(recursive)];
         if succeeded {
             reads.succeeded.inc();
@@ -102,7 +101,7 @@ impl Counters {
     }
 
     /// Records a completed request other than a watch.
-    pub fn request(&self, status: StatusCode, times: &Times) {
+    pub(crate) fn request(&self, status: StatusCode, times: &Times) {
         let Some((kind, parts)) = &times.parts else {
             return;
         };
@@ -123,7 +122,7 @@ impl Counters {
     }
 
     /// Counts a health check.
-    pub fn health(&self, is_healthy: bool) {
+    pub(crate) fn health(&self, is_healthy: bool) {
         if is_healthy {
             self.metrics.healthy.inc();
         } else {
@@ -133,14 +132,14 @@ impl Counters {
 
     /// Counts a watch as open until the returned guard is dropped.
     #[must_use]
-    pub fn watcher(&self) -> Open {
+    pub(crate) fn watcher(&self) -> Open {
         self.watchers.fetch_add(1, Ordering::Relaxed);
         Open(Arc::clone(&self.watchers))
     }
 
     /// The numbers of successful and failed reads.
     #[must_use]
-    pub fn reads(&self) -> (u64, u64) {
+    pub(crate) fn reads(&self) -> (u64, u64) {
         let [single, recursive] = &self.reads;
         (
             single.succeeded.get() + recursive.succeeded.get(),
@@ -150,7 +149,7 @@ impl Counters {
 
     /// The number of open watches.
     #[must_use]
-    pub fn watchers(&self) -> u64 {
+    pub(crate) fn watchers(&self) -> u64 {
         self.watchers.load(Ordering::Relaxed)
     }
 }

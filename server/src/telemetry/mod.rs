@@ -4,20 +4,20 @@ mod audit_file;
 pub(crate) mod certificates;
 mod collection;
 pub(crate) mod counter_history;
-pub mod counters;
+pub(crate) mod counters;
 pub(crate) mod event_log;
 pub(crate) mod health_inputs;
 mod history_span;
 pub(crate) mod monitoring;
-pub mod process;
+pub(crate) mod process;
 pub(crate) mod scrape;
 pub(crate) mod security;
 pub(crate) mod stuck_clients;
-pub mod timing;
+pub(crate) mod timing;
 pub(crate) mod tls_record;
 pub(crate) mod trace;
 
-/// Log output: readable text on a terminal, otherwise one JSON object per line.
+/// The handle through which `PUT /config/local/log` changes the log level.
 pub mod logging {
     pub use quorate_config::logging::LogLevel;
 }
@@ -29,7 +29,6 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quorate_config::logging::{DROPPED, ERROR_COUNT};
-pub use quorate_config::systemd;
 use quorate_runtime::Node;
 
 use counters::Counters;
@@ -37,7 +36,7 @@ use process::ProcessMetrics;
 
 /// Adds the server's metrics to the member's registry.
 #[must_use]
-pub fn register(
+pub(crate) fn register(
     node: &Node,
     extensive: bool,
     data_dir: PathBuf,

@@ -19,7 +19,7 @@ use super::scrape::Scraper;
 
 /// The process metrics.
 #[derive(Debug)]
-pub struct ProcessMetrics {
+pub(crate) struct ProcessMetrics {
     pub(crate) scraper: Scraper,
     pub(crate) data_dir: PathBuf,
     /// Refreshed at each scrape. A value that cannot be read stays as it was.
@@ -45,7 +45,7 @@ metrics! {
 
 impl ProcessMetrics {
     /// Registers the metrics. Free disk space is reported for `data_dir`.
-    pub fn registered(registry: &mut Registry, data_dir: PathBuf) -> Self {
+    pub(crate) fn registered(registry: &mut Registry, data_dir: PathBuf) -> Self {
         let metrics = Self {
             scraper: Scraper::default(),
             data_dir,
@@ -59,7 +59,7 @@ impl ProcessMetrics {
 
     /// Reads the current values of the metrics from the operating system. Blocks, for longer with
     /// thousands of open files.
-    pub fn look(&self) {
+    pub(crate) fn look(&self) {
         self.look_at_process();
         let disk = statvfs(&self.data_dir).ok();
         self.set_disk_free(disk.map(|it| it.f_bavail.saturating_mul(it.f_frsize)));

@@ -1,6 +1,5 @@
 //! Encodes the metrics for one scrape at a time, however many clients request them or give up.
 
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,11 +12,6 @@ use tokio::time::Instant;
 /// Holds the last result, and when its encoding began.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scraper(Arc<Mutex<Option<(Instant, Bytes)>>>);
-
-// `ProcessMetrics` contains a `Scraper`, and its public API promises these two traits. They hold,
-// because a panic leaves the last result as it was.
-impl RefUnwindSafe for Scraper {}
-impl UnwindSafe for Scraper {}
 
 impl Scraper {
     /// Awaits `refresh`, and then runs `encode` on a blocking thread. A request reuses the last

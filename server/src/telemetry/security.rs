@@ -107,24 +107,15 @@ pub(crate) struct SecurityLog {
     audit: Option<AuditFile>,
 }
 
-impl Default for SecurityLog {
-    fn default() -> Self {
-        Self {
+impl SecurityLog {
+    pub(crate) fn open(audit_file: Option<&Path>) -> io::Result<Self> {
+        Ok(Self {
             changes: LogThrottle::new(CHANGES_MAX, WINDOW),
             others: LogThrottle::new(OTHERS_MAX, WINDOW),
             exports: LogThrottle::new(1, EXPORT_WINDOW),
             failed_logins: Counter::default(),
             denials: Counter::default(),
-            audit: None,
-        }
-    }
-}
-
-impl SecurityLog {
-    pub(crate) fn open(audit_file: Option<&Path>) -> io::Result<Self> {
-        Ok(Self {
             audit: audit_file.map(AuditFile::open).transpose()?,
-            ..Self::default()
         })
     }
 

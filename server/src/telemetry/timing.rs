@@ -21,7 +21,7 @@ const UNREAD_BYTES_MAX: u64 = 16 << 10;
 
 /// The method label of a keys request in etcd's metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// A read.
     Get,
     /// A read with `quorum=true`.
@@ -38,7 +38,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, indexed by discriminant.
-    pub const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 6] = [
         Self::Get,
         Self::QuorumGet,
         Self::Head,
@@ -49,7 +49,7 @@ impl Kind {
 
     /// Classifies a request whose method the keys API supports.
     #[must_use]
-    pub fn of(method: &Method, quorum: bool) -> Self {
+    pub(crate) fn of(method: &Method, quorum: bool) -> Self {
         match *method {
             Method::GET if quorum => Self::QuorumGet,
             Method::HEAD => Self::Head,
@@ -62,7 +62,7 @@ impl Kind {
 
     /// The value of the metric label.
     #[must_use]
-    pub const fn label(self) -> &'static str {
+    pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Get => "GET",
             Self::QuorumGet => "QGET",
@@ -76,7 +76,7 @@ impl Kind {
 
 /// Times the phases of one request.
 #[derive(Debug)]
-pub struct RequestTimer {
+pub(crate) struct RequestTimer {
     started_at: Instant,
     parsed: Option<(Kind, Instant)>,
     replied_at: Option<Instant>,
@@ -85,28 +85,28 @@ pub struct RequestTimer {
 /// The time from a request's headers until its response is ready. It excludes sending the response,
 /// which depends on the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Times {
+pub(crate) struct Times {
     /// The total duration.
-    pub whole: Duration,
+    pub(crate) whole: Duration,
     /// The kind and phases of a valid keys request.
-    pub parts: Option<(Kind, Phases)>,
+    pub(crate) parts: Option<(Kind, Phases)>,
 }
 
 /// The durations of a request's phases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Phases {
+pub(crate) struct Phases {
     /// Reading and parsing the body.
-    pub body: Duration,
+    pub(crate) body: Duration,
     /// Waiting for the member, including its queue, the leader and the log.
-    pub member: Duration,
+    pub(crate) member: Duration,
     /// Encoding the response.
-    pub answer: Duration,
+    pub(crate) answer: Duration,
 }
 
 impl RequestTimer {
     /// Starts the timer when the request's headers have arrived.
     #[must_use]
-    pub fn begin() -> Self {
+    pub(crate) fn begin() -> Self {
         Self::since(Instant::now())
     }
 
@@ -119,18 +119,18 @@ impl RequestTimer {
     }
 
     /// Marks the request as fully read and validated.
-    pub fn understood(&mut self, kind: Kind) {
+    pub(crate) fn understood(&mut self, kind: Kind) {
         self.parsed = Some((kind, Instant::now()));
     }
 
     /// Marks the arrival of the member's reply.
-    pub fn answered(&mut self) {
+    pub(crate) fn answered(&mut self) {
         self.replied_at = Some(Instant::now());
     }
 
     /// Stops the timer when the response is ready to be sent.
     #[must_use]
-    pub fn end(self) -> Times {
+    pub(crate) fn end(self) -> Times {
         let now = Instant::now();
         let parts = self.parsed.map(|(kind, parsed_at)| {
             let replied_at = self.replied_at.unwrap_or(now);
@@ -150,7 +150,7 @@ impl RequestTimer {
 
 /// Logs slow requests.
 #[derive(Clone, Debug)]
-pub struct SlowRequests {
+pub(crate) struct SlowRequests {
     threshold: Option<Duration>,
     throttle: Arc<LogThrottle>,
 }
@@ -171,7 +171,7 @@ struct Candidate {
 impl SlowRequests {
     /// Logs requests that take at least `threshold`, or none if it is zero.
     #[must_use]
-    pub fn new(threshold: Duration) -> Self {
+    pub(crate) fn new(threshold: Duration) -> Self {
         Self {
             threshold: (!threshold.is_zero()).then_some(threshold),
             throttle: Arc::new(LogThrottle::new(10, Duration::from_secs(10))),
@@ -179,7 +179,7 @@ impl SlowRequests {
     }
 
     /// Logs a completed request if it was slow.
-    pub fn look(&self, head: &Parts, status: StatusCode, times: &Times) {
+    pub(crate) fn look(&self, head: &Parts, status: StatusCode, times: &Times) {
         if self.is_slow(times.whole) {
             let candidate = Candidate::new(
                 head,

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 use quorate_tls::Reloader;
 use quorate_util::LogThrottle;
 use quorate_util::task::spawn_blocking;
+use rustls::SupportedProtocolVersion;
 use rustls::pki_types::CertificateDer;
-use rustls::{ALL_VERSIONS, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, Semaphore, SetOnce};
@@ -59,11 +59,11 @@ const H2: &[u8] = b"h2";
 /// The common name in the client's certificate, or empty if it has none. With `--client-cert-auth`
 /// it is added to each request as an extension, and is the client's user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommonName(pub Arc<str>);
+pub(crate) struct CommonName(pub(crate) Arc<str>);
 
 /// The TLS state of a listener.
 #[derive(Debug)]
-pub struct Tls {
+pub(crate) struct Tls {
     files: Reloader<Files>,
     reloaded: Notify,
     throttle: LogThrottle<(IpAddr, String)>,
@@ -71,7 +71,7 @@ pub struct Tls {
 
 /// The TLS state, once it is loaded. It comes late because the `--auto-tls` files can be generated
 /// only after this member has opened its data directory.
-pub type DeferredTls = Arc<SetOnce<Arc<Tls>>>;
+pub(crate) type DeferredTls = Arc<SetOnce<Arc<Tls>>>;
 
 #[derive(Debug)]
 pub(crate) struct Secured {
@@ -88,10 +88,6 @@ pub struct TlsError(String);
 impl Tls {
     /// Reads the TLS files. The `--auto-tls` certificate is kept in `data_dir`, and generated if it
     /// is missing. Blocks. An error names the file and the problem.
-    pub fn load(tls: &ClientTls, data_dir: &Path) -> Result<Self, TlsError> {
-        Self::load_for(Audience::Clients, tls, ALL_VERSIONS, data_dir)
-    }
-
     pub(crate) fn load_for(
         audience: Audience,
         tls: &ClientTls,
@@ -312,7 +308,8 @@ mod tests {
             revoked: None,
             cipher_suites: rustls::crypto::ring::ALL_CIPHER_SUITES.to_vec(),
         };
-        let tls = Tls::load(&tls, directory).expect("good files");
+        let tls = Tls::load_for(Audience::Clients, &tls, rustls::ALL_VERSIONS, directory)
+            .expect("good files");
 
         let cert = CertificateDer::from_pem_slice(cert.as_bytes()).expect("a certificate");
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");

@@ -10,8 +10,8 @@ mod table;
 
 pub(crate) use activity::{Activity, FRAME, Interval, KEPT, Vitals};
 pub(crate) use facts::{Facts, Name, Outcome, Traced};
-pub use quorate_health::usage::{
-    Breakdown, Entry, HistorySpace, Report, Row, RuleUse, Space, SpaceQuery, Summary, Tally,
+pub(crate) use quorate_health::usage::{
+    Breakdown, HistorySpace, Report, RuleUse, Space, SpaceQuery, Tally,
 };
 pub(crate) use quorate_health::usage::{escape, rule_label};
 pub(crate) use table::Latencies;

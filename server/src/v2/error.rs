@@ -13,7 +13,7 @@ use crate::usage::rule_label;
 
 /// An etcd v2 error code. Clients rely on the number, which determines the message and the status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Code {
+pub(crate) enum Code {
     /// 100: the key does not exist.
     KeyNotFound,
     /// 101: `prevValue` or `prevIndex` does not match.
@@ -57,19 +57,19 @@ pub enum Code {
 impl Code {
     /// The `errorCode` field.
     #[must_use]
-    pub const fn number(self) -> u64 {
+    pub(crate) const fn number(self) -> u64 {
         self.entry().0
     }
 
     /// The `message` field.
     #[must_use]
-    pub const fn message(self) -> &'static str {
+    pub(crate) const fn message(self) -> &'static str {
         self.entry().2
     }
 
     /// The HTTP status of a document with this code.
     #[must_use]
-    pub const fn status(self) -> StatusCode {
+    pub(crate) const fn status(self) -> StatusCode {
         self.entry().1
     }
 
@@ -115,17 +115,17 @@ impl Code {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     /// The error code.
-    pub code: Code,
+    pub(crate) code: Code,
     /// The details, omitted from the document if empty. Bytes, because they may quote raw values.
-    pub cause: Vec<u8>,
+    pub(crate) cause: Vec<u8>,
     /// The store's index, or zero if the request did not reach the store.
-    pub index: V2Index,
+    pub(crate) index: V2Index,
 }
 
 impl Error {
     /// An error for a request that did not reach the store.
     #[must_use]
-    pub fn new(code: Code, cause: impl Into<Vec<u8>>) -> Self {
+    pub(crate) fn new(code: Code, cause: impl Into<Vec<u8>>) -> Self {
         Self {
             code,
             cause: cause.into(),
@@ -135,7 +135,7 @@ impl Error {
 
     /// The error for a path that exceeds the limits on depth or length.
     #[must_use]
-    pub fn path_too_long() -> Self {
+    pub(crate) fn path_too_long() -> Self {
         let cause = format!(
             "a path may have at most {} components and {} bytes, and their product may be at most \
              {}",
@@ -148,7 +148,7 @@ impl Error {
 
     /// Converts an error from the store.
     #[must_use]
-    pub fn refused(error: &StoreError) -> Self {
+    pub(crate) fn refused(error: &StoreError) -> Self {
         let (code, cause) = match &error.reason {
             Refusal::NotFound(path) => (Code::KeyNotFound, path.to_vec()),
             Refusal::CompareFailed { value, modified } => {
@@ -182,7 +182,7 @@ impl Error {
 
     /// The error for a watch that starts before the oldest retained event.
     #[must_use]
-    pub fn cleared(oldest: V2Index, requested: V2Index, index: V2Index) -> Self {
+    pub(crate) fn cleared(oldest: V2Index, requested: V2Index, index: V2Index) -> Self {
         Self {
             code: Code::EventIndexCleared,
             cause: format!("the requested history has been cleared [{oldest}/{requested}]").into(),

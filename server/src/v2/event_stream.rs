@@ -25,7 +25,7 @@ use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName};
 use quorate_core::V2Index;
 
-pub use quorate_client::event_stream::{Reader, TYPE, Told, document, event};
+pub(crate) use quorate_client::event_stream::{TYPE, document, event};
 
 use super::error::{Code, Error};
 use super::params;
@@ -37,7 +37,7 @@ const RETRY_MS: u32 = 1000;
 
 /// Whether `Accept` names server-sent events, and does not prefer JSON to them.
 #[must_use]
-pub fn is_wanted(headers: &HeaderMap) -> bool {
+pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
     let (mut events_quality, mut json_match) = (0.0, (0, 0.0));
     let accepted = headers.get_all(header::ACCEPT).into_iter();
     for range in accepted.flat_map(|value| value.as_bytes().split(|&b| b == b',')) {
@@ -72,7 +72,7 @@ fn quality(parameter: &[u8]) -> Option<f32> {
 
 /// The index at which a reconnecting client resumes: the one after its `Last-Event-ID`. Fails if
 /// the header is not a valid index.
-pub fn resumed(headers: &HeaderMap) -> Result<Option<V2Index>, Error> {
+pub(crate) fn resumed(headers: &HeaderMap) -> Result<Option<V2Index>, Error> {
     let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else {
         return Ok(None);
     };
@@ -83,7 +83,7 @@ pub fn resumed(headers: &HeaderMap) -> Result<Option<V2Index>, Error> {
 
 /// The start of a stream: the reconnection delay, followed by the block `first`.
 #[must_use]
-pub fn opening(first: &[u8]) -> Bytes {
+pub(crate) fn opening(first: &[u8]) -> Bytes {
     let mut out = format!("retry: {RETRY_MS}\n").into_bytes();
     out.extend_from_slice(first);
     Bytes::from(out)
@@ -91,20 +91,20 @@ pub fn opening(first: &[u8]) -> Bytes {
 
 /// A block that sets the client's last ID without delivering an event.
 #[must_use]
-pub fn position(last: V2Index) -> Bytes {
+pub(crate) fn position(last: V2Index) -> Bytes {
     Bytes::from(format!("id: {last}\n\n"))
 }
 
 /// A keepalive that also advances the client's last ID. After a long idle period, the client can
 /// then resume without needing the history of unrelated keys.
 #[must_use]
-pub fn heartbeat(last: V2Index) -> Bytes {
+pub(crate) fn heartbeat(last: V2Index) -> Bytes {
     Bytes::from(format!(":\nid: {last}\n\n"))
 }
 
 /// A `cleared` event: the client has missed events, and the stream continues at `gap.index`.
 #[must_use]
-pub fn cleared(gap: &Error) -> Bytes {
+pub(crate) fn cleared(gap: &Error) -> Bytes {
     let mut out = format!("event: cleared\nid: {}\ndata: ", gap.index).into_bytes();
     out.extend_from_slice(&gap.document());
     out.push(b'\n');
@@ -113,7 +113,7 @@ pub fn cleared(gap: &Error) -> Bytes {
 
 /// An error as a comment line, for people who read the raw stream. It does not change the ID.
 #[must_use]
-pub fn comment(error: &Error) -> Bytes {
+pub(crate) fn comment(error: &Error) -> Bytes {
     let mut out = b": ".to_vec();
     out.extend_from_slice(&error.document());
     Bytes::from(out)
@@ -121,6 +121,8 @@ pub fn comment(error: &Error) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use quorate_client::event_stream::{Reader, Told};
+
     use http::HeaderValue;
 
     use super::*;

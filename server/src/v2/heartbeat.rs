@@ -10,7 +10,7 @@ use tokio::time::{Instant, Sleep};
 ///
 /// A send only reads the clock. The timer is reset when it fires, not on every send.
 #[derive(Debug)]
-pub struct Heartbeat {
+pub(crate) struct Heartbeat {
     every: Duration,
     sent: Instant,
     timer: Pin<Box<Sleep>>,
@@ -19,7 +19,7 @@ pub struct Heartbeat {
 impl Heartbeat {
     /// Starts a timer with the idle interval `every`. Panics outside a tokio runtime.
     #[must_use]
-    pub fn new(every: Duration) -> Self {
+    pub(crate) fn new(every: Duration) -> Self {
         Self {
             every,
             sent: Instant::now(),
@@ -28,12 +28,12 @@ impl Heartbeat {
     }
 
     /// Records a send, which postpones the next heartbeat.
-    pub fn sent(&mut self) {
+    pub(crate) fn sent(&mut self) {
         self.sent = Instant::now();
     }
 
     /// Ready when a heartbeat is due, which then counts as sent.
-    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.timer.as_mut().poll(context));
             let is_due = self.sent.elapsed() >= self.every;

@@ -3,13 +3,15 @@
 
 use std::io::Write as _;
 
-use quorate_core::store::{Action, Event, Lease, NodeState, Tree};
+#[cfg(test)]
+use quorate_core::store::Tree;
+use quorate_core::store::{Action, Event, Lease, NodeState};
 use quorate_core::time::until_certain;
 use quorate_core::{ClusterTime, V2Index};
 
 use crate::calendar::Calendar;
 use crate::http::json::number;
-pub use crate::http::json::string;
+pub(crate) use crate::http::json::string;
 
 /// A buffer that usually holds a document with these nodes without growing.
 pub(super) fn buffer<'a>(path: &[u8], nodes: impl IntoIterator<Item = &'a NodeState>) -> Vec<u8> {
@@ -27,7 +29,7 @@ pub(super) fn buffer<'a>(path: &[u8], nodes: impl IntoIterator<Item = &'a NodeSt
 /// Writes an event's document, which is both the response to a write and what watchers receive.
 ///
 /// Its `ttl` fields are as of the event's time, so the document is the same whenever it is read.
-pub fn event(out: &mut Vec<u8>, event: &Event, calendar: &Calendar) {
+pub(crate) fn event(out: &mut Vec<u8>, event: &Event, calendar: &Calendar) {
     out.extend_from_slice(b"{\"action\":\"");
     out.extend_from_slice(action(event.action).as_bytes());
     out.extend_from_slice(b"\",\"node\":{");
@@ -50,19 +52,21 @@ pub fn event(out: &mut Vec<u8>, event: &Event, calendar: &Calendar) {
 }
 
 /// Writes the response for `noValueOnSuccess`: the action without any nodes.
-pub fn bare(out: &mut Vec<u8>, action_name: &str) {
+pub(crate) fn bare(out: &mut Vec<u8>, action_name: &str) {
     let _ = writeln!(out, r#"{{"action":"{action_name}"}}"#);
 }
 
-/// Writes the response to a GET, with the TTLs remaining at `now`.
-pub fn found(out: &mut Vec<u8>, found: &Tree, now: ClusterTime, calendar: &Calendar) {
+/// Writes the response to a GET, with the TTLs remaining at `now`. This is the model for
+/// `listing`, which writes the same document in pieces.
+#[cfg(test)]
+pub(super) fn found(out: &mut Vec<u8>, found: &Tree, now: ClusterTime, calendar: &Calendar) {
     out.extend_from_slice(b"{\"action\":\"get\",\"node\":");
     tree(out, found, now, calendar);
     out.extend_from_slice(b"}\n");
 }
 
 /// Writes an error document; an empty `cause` is left out.
-pub fn error(out: &mut Vec<u8>, code: u64, message: &str, cause: &[u8], index: V2Index) {
+pub(crate) fn error(out: &mut Vec<u8>, code: u64, message: &str, cause: &[u8], index: V2Index) {
     let _ = write!(out, r#"{{"errorCode":{code},"message":"#);
     string(out, message.as_bytes());
     if !cause.is_empty() {
@@ -74,7 +78,7 @@ pub fn error(out: &mut Vec<u8>, code: u64, message: &str, cause: &[u8], index: V
 
 /// The name of an action in documents.
 #[must_use]
-pub const fn action(action: Action) -> &'static str {
+pub(crate) const fn action(action: Action) -> &'static str {
     match action {
         Action::Set => "set",
         Action::Create => "create",
@@ -86,6 +90,7 @@ pub const fn action(action: Action) -> &'static str {
     }
 }
 
+#[cfg(test)]
 fn tree(out: &mut Vec<u8>, found: &Tree, now: ClusterTime, calendar: &Calendar) {
     out.push(b'{');
     if !found.path.is_root() {

@@ -172,15 +172,7 @@ async fn start_watch(
     let start = |permit: Permit| async move {
         let guard = WatchGuard::new(access, &permit);
         let access = WatchAccess::new(&member.node, &member.passwords, head, guard);
-        let started = watch::serve_restricted(
-            member,
-            path.clone(),
-            params,
-            &head.headers,
-            permit.kinds(),
-            Some(head),
-        )
-        .await;
+        let started = watch::serve(member, path.clone(), params, permit.kinds(), head).await;
         started.map(|reply| watch::revocable(reply, access, &head.headers))
     };
     let authorizer = member.authorizer(head);

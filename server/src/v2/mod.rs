@@ -2,18 +2,18 @@
 //!
 //! Here, `header.revision` is the v2 index (`X-Etcd-Index`), not a v3 revision.
 
-pub mod auth;
-pub mod error;
-pub mod event_stream;
-pub mod headers;
-pub mod heartbeat;
-pub mod json;
-pub mod keys;
+pub(crate) mod auth;
+pub(crate) mod error;
+pub(crate) mod event_stream;
+pub(crate) mod headers;
+pub(crate) mod heartbeat;
+pub(crate) mod json;
+pub(crate) mod keys;
 mod listing;
-pub mod members;
-pub mod mime;
-pub mod params;
-pub mod path;
-pub mod stats;
-pub mod token;
-pub mod watch;
+pub(crate) mod members;
+pub(crate) mod mime;
+pub(crate) mod params;
+pub(crate) mod path;
+pub(crate) mod stats;
+pub(crate) mod token;
+pub(crate) mod watch;

@@ -14,36 +14,36 @@ use super::{mime, path};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Params {
     /// `prevIndex`; `None` means no condition.
-    pub prev_index: Option<V2Index>,
+    pub(crate) prev_index: Option<V2Index>,
     /// `waitIndex`; `None` means from the next event on.
-    pub wait_index: Option<V2Index>,
+    pub(crate) wait_index: Option<V2Index>,
     /// `recursive`.
-    pub recursive: bool,
+    pub(crate) recursive: bool,
     /// `wait`.
     pub wait: bool,
     /// `dir`.
-    pub dir: bool,
+    pub(crate) dir: bool,
     /// `quorum`, if given.
-    pub quorum: Option<bool>,
+    pub(crate) quorum: Option<bool>,
     /// `stream`.
-    pub stream: bool,
+    pub(crate) stream: bool,
     /// `prevValue`; never empty.
     pub prev_value: Option<Value>,
     /// `noValueOnSuccess`.
-    pub no_value_on_success: bool,
+    pub(crate) no_value_on_success: bool,
     /// `ttl`; `None` means no expiry.
-    pub ttl: Option<Duration>,
+    pub(crate) ttl: Option<Duration>,
     /// `prevExist`, if given.
-    pub prev_exist: Option<bool>,
+    pub(crate) prev_exist: Option<bool>,
     /// `refresh`.
-    pub refresh: bool,
+    pub(crate) refresh: bool,
     /// `value`.
     pub value: Value,
     /// `minIndex`, a quorate extension: the index that a local read waits for.
-    pub min_index: V2Index,
+    pub(crate) min_index: V2Index,
     /// `heartbeat`, a quorate extension: the idle time after which a watch sends a keepalive. Zero
     /// disables keepalives.
-    pub heartbeat: Option<Duration>,
+    pub(crate) heartbeat: Option<Duration>,
 }
 
 impl Params {

@@ -6,7 +6,7 @@ use crate::parse_work;
 
 /// A `%` without two hexadecimal digits. Holds the offending bytes as Go reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BadEscape(pub String);
+pub struct BadEscape(pub(crate) String);
 
 impl std::fmt::Display for BadEscape {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -20,7 +20,7 @@ pub fn decode(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
 }
 
 /// Percent-decodes a name or value of a query or form, in which `+` is a space.
-pub fn decode_form(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
+pub(crate) fn decode_form(raw: &[u8]) -> Result<Cow<'_, [u8]>, BadEscape> {
     unescape(raw, true)
 }
 

@@ -67,16 +67,17 @@ impl Form {
     }
 }
 
-/// Like [`serve`], for a client that may read only these kinds of node at `path`.
-pub(crate) async fn serve_restricted(
+/// Starts a watch for a client that may read only these `kinds` of node at `path`. The response's
+/// headers are sent at once, and its events as they occur. Fails if the watch cannot start, such as
+/// below the oldest retained index.
+pub(crate) async fn serve(
     member: &Member,
     path: Path,
     params: &Params,
-    request_headers: &HeaderMap,
     kinds: NodeKinds,
-    head: Option<&Parts>,
+    head: &Parts,
 ) -> Result<Reply, Error> {
-    let record = head.and_then(Record::of);
+    let (record, request_headers) = (Record::of(head), &head.headers);
     let denied_key = kinds.hidden_key(&path);
     let filter = Filter {
         path,
@@ -125,7 +126,7 @@ pub(crate) async fn serve_restricted(
     } else {
         node.watch_once(filter, since).await
     };
-    if let (Err(WatchError::Ended(end)), Some((head, record))) = (&started, head.zip(record))
+    if let (Err(WatchError::Ended(end)), Some(record)) = (&started, record)
         && matches!(end.reason, EndReason::Cleared { .. })
     {
         // Otherwise a v2 client is only identified once it has its response.
@@ -168,7 +169,7 @@ fn denial_encoder(is_event_stream: bool) -> fn() -> Bytes {
 }
 
 /// An event stream that carries `error` as a comment and ends, so that a browser reconnects.
-pub fn put_off(error: &Error) -> Reply {
+pub(crate) fn put_off(error: &Error) -> Reply {
     let body = event_stream::opening(&event_stream::comment(error));
     reply::full(StatusCode::OK, event_stream::TYPE, body)
 }

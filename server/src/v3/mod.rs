@@ -11,7 +11,7 @@ mod dispatch;
 mod error;
 mod execute;
 pub(crate) mod failover;
-pub mod fuzzing;
+pub(crate) mod fuzzing;
 mod history_monitor;
 mod invoke;
 mod methods;

@@ -34,6 +34,7 @@ mod member;
 mod test_server;
 
 pub use error::Error;
+// For quorate's own tests, which pause the server's clock and block its threads.
 #[doc(hidden)]
 pub use member::Member;
 pub use test_server::TestServer;

@@ -19,8 +19,7 @@ const DEFAULT_FLAGS: [&str; 4] = [
     "--disk-reserve-bytes=0",
 ];
 
-/// A started member that the caller has to run. This is not a stable API: it is for quorate's own
-/// tests, which pause the server's clock and block its threads.
+/// A started member that the caller has to run. Any release may change this type.
 #[derive(Debug)]
 pub struct Member {
     /// The server, with its listeners.

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate::gateway::{Gateway, GatewayError};
+use quorate::internal::{Gateway, GatewayError};
 use quorate_config::{Invocation, gateway};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};

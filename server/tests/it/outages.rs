@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
-use quorate::calendar::unix_nanos;
 use quorate_util::dates::parse_time;
 
 use crate::support::blocking::ask;
@@ -102,7 +101,10 @@ async fn a_watch_that_outlasts_an_outage_dates_new_expirations_correctly() {
     let event = watch.piece().await.expect("an event");
     let event: serde_json::Value = serde_json::from_str(&event).expect("JSON");
     let expiration = event["node"]["expiration"].as_str().and_then(parse_time);
-    let earliest = (unix_nanos(earliest) / 1_000_000).cast_signed();
+    let earliest = earliest
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .expect("after 1970");
+    let earliest = i64::try_from(earliest.as_millis()).expect("a near time");
     assert!(expiration >= Some(earliest), "{event}");
 }
 

@@ -51,7 +51,7 @@ pub struct Answering(Turn);
 
 /// A request body that records when the handler is waiting for more of it.
 #[derive(Debug)]
-pub struct Heard<B> {
+pub(crate) struct Heard<B> {
     body: B,
     phase: Turn,
 }
@@ -123,7 +123,7 @@ impl Turn {
     }
 
     /// Wraps the request's body, to record when the handler is waiting for more of it.
-    pub fn hear<B>(&self, body: B) -> Heard<B> {
+    pub(crate) fn hear<B>(&self, body: B) -> Heard<B> {
         Heard {
             body,
             phase: self.clone(),
@@ -162,7 +162,7 @@ impl Turn {
 
 impl Answering {
     /// Stops holding back the end of input, for a streaming response that may never finish.
-    pub fn let_go(self) {
+    pub(crate) fn let_go(self) {
         let phase = self.0.clone();
         drop(self);
         phase.on_flushed();

@@ -2,6 +2,6 @@
 
 pub(super) mod authority;
 mod backlog;
-pub mod lenient;
+pub(crate) mod lenient;
 pub(super) mod pacing;
 pub(super) mod windows;
