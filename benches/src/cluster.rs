@@ -21,7 +21,6 @@ pub struct Cluster {
 
 /// The network and the disks of a cluster's members.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Site {
     /// The address on which members listen for their peers.
     pub listening: Ipv4Addr,

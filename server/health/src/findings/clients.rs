@@ -12,7 +12,13 @@ use crate::status::{Cause, ClientCertificate, StuckClient};
 pub(super) fn check(survey: &Survey) -> impl Iterator<Item = Finding> {
     stuck(survey).filter_map(|(member, cause, message)| {
         let fix = match cause {
-            Cause::Watch => Advice::RelieveLimit.with("restart the client, so that it lists the keys again, and keep more history for it").see("docs/quoratectl.md#stuck-clients"),
+            Cause::Watch => {
+                let fix = "restart the client, so that it lists the keys again, and keep more \
+                           history for it";
+                Advice::RelieveLimit
+                    .with(fix)
+                    .see("docs/quoratectl.md#stuck-clients")
+            }
             Cause::Certificate => Advice::ReplaceCertificate.with("give that client a new one"),
             Cause::Untrusted | Cause::Denied | Cause::Revoked => return None,
         };
