@@ -205,7 +205,7 @@ impl Cluster {
         cluster.elect();
         cluster.run(vec![short_history()]);
         let format = cluster.leader().replica.membership().format();
-        assert_eq!(format, ClusterFormat::LATEST, "the format is active");
+        assert_eq!(format, ClusterFormat::MAX, "the format is active");
         cluster
     }
 

@@ -81,7 +81,7 @@ impl Member {
         // A real driver takes the secret from a source of random bytes.
         let options = ClusterOptions::new(ClusterSecret([1; 32]));
         let mut replica = Replica::builder(recovered, options).start(now);
-        // A transport reports each peer after its handshake. v3 starts once all peers support it.
+        // A transport reports each peer after its handshake.
         for (peer, identity) in bootstrap.nodes().filter(|&(peer, _)| peer != id) {
             let connected = Input::PeerConnected {
                 peer,

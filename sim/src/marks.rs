@@ -195,6 +195,11 @@ marks! {
     FailedOverTwice Due "failed-over-twice" "two leaders in a row are replaced early",
     WaitingWriteCanceled Due "waiting-write-canceled" "a client leaves the write window's queue",
     DoubtfulLogRepaired Due "doubtful-log-repaired" "a member without its segment list votes again",
+    UpgradedFormat1 Due "upgraded-format-1" "this version starts on a stopped format 1 cluster",
+    UpgradedFormat2 Due "upgraded-format-2" "this version starts on a stopped format 2 cluster",
+    UpgradedFormat3 Due "upgraded-format-3" "this version starts on a stopped format 3 cluster",
+    UpgradedFormat4 Due "upgraded-format-4" "this version starts on a stopped format 4 cluster",
+    UpgradedByMajority Due "upgraded-by-majority" "format 5 is activated without some member",
     // Beyond the fault model.
     DamageRefused Beyond "damage-refused" "a member refuses to start from a corrupt disk",
     NoCore Beyond "no-core" "no majority has an intact log",

@@ -57,14 +57,14 @@ pub enum MembershipChange {
         /// The new URLs. The caller validates their syntax.
         peer_urls: Vec<String>,
     },
-    /// Activates [`ClusterFormat::V4`] or a higher format, if every started member supports it.
+    /// Changes nothing. A 0.6.0 member sends it before a purge if it has not yet applied the
+    /// activation of format 5, which a leader appends before it decides any request.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     RaiseFormat {
         /// The format.
         format: ClusterFormat,
     },
     /// Makes a member a learner that is not promoted automatically. It keeps its ID and its data.
-    /// The transport drops a forwarded one for peers whose protocol version predates it.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Demote {
         /// The member.
@@ -81,9 +81,7 @@ impl MembershipChange {
             Self::Add { id, peer_urls, .. } => *id != NodeId::ZERO && are_valid(peer_urls),
             Self::UpdateUrls { peer_urls, .. } => are_valid(peer_urls),
             Self::Claim { identity, .. } => is_short(&identity.name),
-            Self::RaiseFormat { format } => {
-                (ClusterFormat::V4..=ClusterFormat::MAX).contains(format)
-            }
+            Self::RaiseFormat { format } => *format <= ClusterFormat::MIN,
             Self::Promote { .. } | Self::Demote { .. } | Self::Remove { .. } => true,
         }
     }
@@ -105,7 +103,7 @@ impl Membership {
             MembershipChange::Claim { id, identity } => next.claim(*id, identity)?,
             MembershipChange::Promote { id } => next.promote(*id)?,
             MembershipChange::Demote { id } => next.demote(*id)?,
-            MembershipChange::RaiseFormat { format } => next.format = self.format.max(*format),
+            MembershipChange::RaiseFormat { .. } => {}
             MembershipChange::UpdateUrls { id, peer_urls } => {
                 let member = next.member_mut(*id)?;
                 member.peer_urls = self.unused_urls(*id, peer_urls)?;

@@ -44,7 +44,7 @@ pub enum MembershipError {
     NotAVoter(NodeId),
     /// The target of a leadership transfer does not respond or cannot store entries.
     Unavailable(NodeId),
-    /// The change needs cluster format 2.
+    /// The cluster is still in format 1, in which a 0.6.0 leader keeps it while a member is down.
     UpgradeRequired,
     /// The cluster has the maximum number of members.
     TooManyMembers,
@@ -52,12 +52,6 @@ pub enum MembershipError {
     InvalidMember,
     /// A configuration given to [`Raft::propose`](crate::raft::Raft::propose) is unsafe.
     InvalidTransition,
-    /// The requested cluster format cannot be activated.
-    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
-    FormatUnsupported {
-        /// The members that do not support it, or have not told the leader that they do.
-        members: Vec<NodeId>,
-    },
 }
 
 impl fmt::Display for MembershipError {
@@ -98,8 +92,7 @@ impl fmt::Display for MembershipError {
             ),
             Self::UpgradeRequired => write!(
                 f,
-                "the change needs cluster format 2; upgrade all members, remove any that are \
-                 lost, and run them without --cluster-format 1"
+                "the cluster is still in format 1; start all members, or upgrade the leader"
             ),
             Self::TooManyMembers => write!(f, "a cluster has at most {MEMBERS_MAX} members"),
             Self::InvalidMember => write!(
@@ -107,11 +100,6 @@ impl fmt::Display for MembershipError {
                 "a member needs a nonzero ID and 1 to {URLS_MAX} peer URLs; names and URLs are \
                  limited to {TEXT_BYTES_MAX} bytes"
             ),
-            Self::FormatUnsupported { members } => {
-                f.write_str("not all members are known to support the cluster format; ")?;
-                f.write_str("upgrade, start or remove these members:")?;
-                members.iter().try_for_each(|id| write!(f, " {id}"))
-            }
             Self::InvalidTransition => write!(
                 f,
                 "a configuration needs a voter, and changing several voters needs a joint step"

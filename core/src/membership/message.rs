@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::{MembershipChange, MembershipError};
 use crate::ids::{Index, LogId, Term};
 
-/// A message about membership, sent only to peers that support cluster format 2. The term of
-/// its envelope never changes the receiver's. Variants are only ever appended.
+/// A message about membership. The term of its envelope never changes the receiver's. Variants are
+/// only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 #[non_exhaustive]
@@ -36,8 +36,7 @@ pub enum MembershipMessage {
     /// The receiver's removal is committed. Always carries term 1.
     Removed,
     /// Tells the receiver what it once had on disk, so that it can detect that it was started on an
-    /// older copy of its data directory. Always carries term 1. The transport drops it for peers
-    /// whose protocol version predates it.
+    /// older copy of its data directory. Always carries term 1.
     // Skipped so that the saved fuzz corpora keep their meaning.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Reminder(Reminder),
@@ -48,8 +47,7 @@ pub enum MembershipMessage {
         /// The last durable index.
         through: Index,
     },
-    /// A follower's priority to lead. The transport drops it for peers whose protocol version
-    /// predates it.
+    /// A follower's priority to lead.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     Priority {
         /// Zero while the follower is unhealthy.

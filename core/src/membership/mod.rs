@@ -31,6 +31,11 @@ pub use roster::{PeerHandle, PeerId, Roster, RosterEntry};
 
 use crate::ids::{DiskId, NodeId};
 
+/// What an operator must do if members are older than 0.6.0, or lack [`ClusterFormat::MIN`].
+pub const UPGRADE_ADVICE: &str = "first upgrade all members to 0.6.0, one at a time, and remove \
+    --cluster-format; or stop all members, and start the newest version on their data directories \
+    without that flag";
+
 /// The set of log entries, rows and messages that a cluster may use. It never decreases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
@@ -43,26 +48,15 @@ impl ClusterFormat {
     pub const V2: Self = Self(2);
     /// Adds the v3 API: revisions, byte keys, shared leases and range permissions.
     pub const V3: Self = Self(3);
-    /// Adds purges. Only [`MembershipChange::RaiseFormat`] activates it, so that a cluster which
-    /// never purges can still run a release without it.
+    /// Adds purges.
     pub const V4: Self = Self(4);
-    /// Includes purges. Followers may commit entries, and members may store large values in
-    /// separate files.
+    /// Followers may commit entries, and members may store large values in separate files.
     pub const V5: Self = Self(5);
-    /// The highest format that a cluster activates by itself.
-    pub const LATEST: Self = Self::V5;
+    /// The lowest format that every peer must support. A leader that finds a lower one, as in a new
+    /// cluster or in the data of an old release, activates this one without asking its peers.
+    pub const MIN: Self = Self::V5;
     /// The highest format that this version supports.
     pub const MAX: Self = Self::V5;
-
-    /// The format that a cluster activates by itself if all its members support this one. That is
-    /// the same format, except that [`V4`](Self::V4) needs an explicit request.
-    #[must_use]
-    pub const fn automatic(self) -> Self {
-        match self {
-            Self::V4 => Self::V3,
-            format => format,
-        }
-    }
 }
 
 impl Default for ClusterFormat {

@@ -48,9 +48,10 @@ impl JoinTicket {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClusterOptions {
-    /// The highest format that this member may activate.
+    /// The highest format that this member may activate. Only tests, which need data of the old
+    /// formats, set it below [`ClusterFormat::MIN`].
     pub format_max: ClusterFormat,
-    /// Fresh random bytes, which become the cluster secret if this member activates format 2.
+    /// Fresh random bytes, which become the cluster secret if this member leads before there is one.
     pub secret: ClusterSecret,
     /// Required unless this is one of the initial members.
     pub ticket: Option<JoinTicket>,

@@ -154,7 +154,7 @@ pub use crate::protocol::{
 
 use crate::config::Config;
 use crate::ids::{DiskId, Index, LogId, NodeId, RequestId, Term, WriteSeq};
-use crate::membership::MembershipMessage;
+use crate::membership::{ClusterFormat, MembershipMessage};
 use crate::protocol::{HardState, PeerFault, RequestError, Write};
 use crate::rng::Rng;
 use crate::thresholds::Thresholds;
@@ -218,6 +218,8 @@ pub struct Raft {
     delivery_paused: bool,
     /// The bytes per second of new data that a slow checkpoint allows.
     pub(crate) checkpoint_rate: Option<u64>,
+    /// As leader, this member appends no command while the log is in a lower format.
+    pub(crate) format_min: ClusterFormat,
     pub(crate) throttle: Throttle,
     throttled_since: Option<Instant>,
     /// Since when it has been either throttled, or paced for a checkpoint.
@@ -388,8 +390,8 @@ impl Raft {
     /// # Errors
     /// Nothing is appended after an error:
     /// - `Stopping`, `NotLeader` or `DiskFull`.
-    /// - `Busy` if a limit is reached, or a leadership transfer or configuration change is in
-    ///   progress.
+    /// - `Busy` if a limit is reached, or a leadership transfer, a configuration change or the
+    ///   activation of a cluster format is in progress.
     /// - `Store` with `InvalidTransition` if a configuration cannot follow the current one.
     pub fn propose(&mut self, now: Instant, payload: Payload) -> Result<LogId, RequestError> {
         if self.stopping {
@@ -406,6 +408,9 @@ impl Raft {
         // A leader that is being removed still appends the empty entries that a peer under repair
         // needs.
         if leadership.transfer.is_some() || self.is_leaving() && payload != Payload::Empty {
+            return Err(RequestError::Busy);
+        }
+        if self.awaits_activation() && matches!(payload, Payload::Command(_)) {
             return Err(RequestError::Busy);
         }
         if self.throttle.refuses(&payload) {

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use crate::config::Config;
 use crate::ids::{DiskId, Index, LogId, NodeId, WriteSeq};
-use crate::membership::Membership;
+use crate::membership::{ClusterFormat, Membership};
 use crate::protocol::HardState;
 use crate::raft::backoff::{Backoff, Reason};
 use crate::raft::clock::{Anchor, starts_ttl};
@@ -124,6 +124,7 @@ impl Raft {
             delivered: opening.applied.index,
             delivery_paused: false,
             checkpoint_rate: None,
+            format_min: ClusterFormat::V1,
             throttle: Throttle::Off,
             throttled_since: None,
             slowed_since: None,

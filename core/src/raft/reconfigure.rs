@@ -59,7 +59,18 @@ impl Raft {
         self.is_leader() && !self.configurations.in_force().is_voter(self.id)
     }
 
-    /// Steps down once that change is committed, and has the best voter campaign at once.
+    /// Whether this leader has yet to append the activation of `format_min`. It must first commit
+    /// any membership change that it has inherited, and leave a joint configuration.
+    pub(super) fn awaits_activation(&self) -> bool {
+        self.is_leader() && self.membership().format() < self.format_min
+    }
+
+    /// Whether writes must wait, for the next leader or for this one's activation.
+    pub(crate) fn defers_writes(&self) -> bool {
+        self.is_handing_over() || self.is_leaving() || self.awaits_activation()
+    }
+
+    /// Steps down once its removal or demotion is committed, and has the best voter campaign.
     pub(super) fn maybe_leave(&mut self, now: Instant) {
         if !self.is_leaving() || self.configurations.changed() > self.committed {
             return;

@@ -17,7 +17,7 @@ use super::v3::V3State;
 use super::{Input, MemoryPlan, Policy, RecoveredState, Replica, lost_slice, priority, withdrawal};
 use crate::config::Config;
 use crate::ids::Index;
-use crate::membership::{ClusterOptions, Membership};
+use crate::membership::{ClusterFormat, ClusterOptions, Membership};
 use crate::raft::{Raft, RaftOpening};
 use crate::rng::Rng;
 use crate::store::Watches;
@@ -173,6 +173,9 @@ impl Replica {
             raft,
             store,
         };
+        if replica.cluster.options.format_max >= ClusterFormat::MIN {
+            replica.raft.format_min = ClusterFormat::MIN;
+        }
         replica.on_membership_applied(now);
         (replica.expiry).limit_clock(now, &mut replica.raft, &replica.store);
         replica

@@ -102,9 +102,7 @@ impl Replica {
             self.cluster.formats.insert(peer, format_max);
             // The peer may have restarted on an old copy of its data. Tell it what it once had on
             // disk before it gets any entry or vote request.
-            if self.required_format() >= ClusterFormat::V2
-                && let Some(reminder) = self.raft.reminder(peer)
-            {
+            if let Some(reminder) = self.raft.reminder(peer) {
                 self.send_notice(peer, MembershipMessage::Reminder(reminder));
             }
         }
@@ -114,14 +112,6 @@ impl Replica {
     #[must_use]
     pub fn peer_format(&self, peer: NodeId) -> Option<ClusterFormat> {
         self.cluster.formats.get(&peer).copied()
-    }
-
-    /// Whether `member` is this member or has connected to it, and accepts `format`.
-    pub(super) fn supports_format(&self, member: NodeId, format: ClusterFormat) -> bool {
-        match member == self.raft.id() {
-            true => self.cluster.options.format_max >= format,
-            false => self.peer_format(member).is_some_and(|max| max >= format),
-        }
     }
 
     /// Whether this member's removal is committed. The driver should then shut it down.
@@ -241,22 +231,11 @@ impl Replica {
         }
     }
 
-    pub(super) fn supports_membership(&self, peer: NodeId) -> bool {
-        // Format 2 implies support by all members, except those removed before its activation.
-        let is_active = self.required_format() >= ClusterFormat::V2;
-        let is_enabled = is_active || self.cluster.options.format_max >= ClusterFormat::V2;
-        let format = self.peer_format(peer);
-        // Trust the peer's handshake if there was one, and otherwise the active format.
-        is_enabled && format.map_or(is_active, |format| format >= ClusterFormat::V2)
-    }
-
     /// When to ask peers whether this member was removed. A voter need not ask: peers send the same
     /// reply to its vote requests.
     pub(super) fn removal_query_deadline(&self) -> Option<Instant> {
-        let must_query = self.raft.leader().is_none()
-            && !self.raft.is_promotable()
-            && !self.stopping
-            && self.cluster.options.format_max >= ClusterFormat::V2;
+        let must_query =
+            self.raft.leader().is_none() && !self.raft.is_promotable() && !self.stopping;
         must_query.then_some(self.cluster.next_query)
     }
 
@@ -274,7 +253,7 @@ impl Replica {
 
     /// Sends a message that is independent of terms, so it need not wait for the disk.
     fn send_notice(&mut self, to: NodeId, notice: MembershipMessage) {
-        if self.supports_membership(to) && self.raft.disk_of(to).is_some() {
+        if self.raft.disk_of(to).is_some() {
             let mut message = self.raft.message_to(to, MessageBody::Membership(notice));
             // The current term may not be durable yet, so send a fixed placeholder.
             message.term = Term(1);

@@ -5,10 +5,13 @@
 //! decision, a *health check* pings all peers, so that a change is refused if the members that
 //! respond could not commit it.
 //!
+//! A format is activated by a membership entry. Every admitted peer supports `ClusterFormat::MIN`,
+//! so a leader appends that activation before any client write, and a majority commits it. A higher
+//! format waits until every member is up and offers it, so that an upgrade can be rolled back.
+//!
 //! Nothing here needs a timer of its own, because a leader is polled at every heartbeat.
 
 use alloc::collections::VecDeque;
-use alloc::vec::Vec;
 
 use super::Replica;
 use crate::ids::{Index, NodeId, Term};
@@ -118,7 +121,7 @@ impl Replica {
         let (latest, options) = (self.raft.membership(), &self.cluster.options);
         // Data restored from another cluster keeps its format, but has no membership entry yet.
         let lacks_entry = latest.format() >= ClusterFormat::V2 && latest.version() == 0;
-        let may_rise = latest.format() < options.format_max.automatic();
+        let may_rise = latest.format() < options.format_max;
         if !(may_rise || lacks_entry) || !self.raft.is_leader() || latest.configuration().is_joint()
         {
             return;
@@ -133,9 +136,8 @@ impl Replica {
         };
         let peers = latest.identities().map(|(id, _)| id);
         let formats = peers.filter(|&id| id != self.raft.id()).map(supported);
-        // Take the highest format that all support, limited to those that need no operator's
-        // request.
-        let format = formats.fold(options.format_max, Ord::min).automatic();
+        let common = formats.fold(options.format_max, Ord::min);
+        let format = common.max(self.raft.format_min);
         if format > latest.format() || lacks_entry {
             self.propose_membership(now, latest.activated(format, options.secret));
         }
@@ -208,14 +210,6 @@ impl Replica {
         raft.check_quorum_of(raft.configuration())
             .map_err(at_risk)?;
         let next = raft.membership().changed(change)?;
-        if next.format() > raft.membership().format() {
-            let started = next.identities().map(|(id, _)| id);
-            let unsupported = started.filter(|&id| !self.supports_format(id, next.format()));
-            let members: Vec<_> = unsupported.collect();
-            if !members.is_empty() {
-                return Err(MembershipError::FormatUnsupported { members });
-            }
-        }
         if let MembershipChange::Promote { id } = *change
             && !(raft.is_available(id) && self.is_caught_up(now, id))
         {

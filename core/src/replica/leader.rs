@@ -14,7 +14,7 @@ use crate::store::{ClientRequest, Command, Refusal, StoreError};
 use crate::time::Instant;
 
 impl Replica {
-    pub(super) fn on_propose(&mut self, now: Instant, request: RequestId, mut command: Command) {
+    pub(super) fn on_propose(&mut self, now: Instant, request: RequestId, command: Command) {
         if self.stopping {
             return self.reply(request, Err(RequestError::Stopping));
         }
@@ -26,9 +26,6 @@ impl Replica {
         }
         if self.writes() >= self.config.proposals_max || self.is_overdue(now, request) {
             return self.reply(request, Err(RequestError::Busy));
-        }
-        if let Err(error) = self.resolve_guard_locally(&mut command) {
-            return self.reply_applied(now, request, Err(error));
         }
         if self.refuse_undecodable(now, request, &command)
             || self.refuse_costly(now, request, &command)
@@ -46,8 +43,7 @@ impl Replica {
         if self.raft.refuses_new_data() && payload.is_refused_when_full() {
             return self.reply(request, Err(RequestError::DiskFull));
         }
-        // Leadership is moving, so queue the write for the next leader.
-        if self.raft.is_handing_over() || self.raft.is_leaving() {
+        if self.raft.defers_writes() {
             return self.forward(request, command);
         }
         let is_new_data = payload.is_refused_when_full();
@@ -195,11 +191,10 @@ impl Replica {
         leader.map(|leader| (self.raft.hard_state().term, leader))
     }
 
-    /// Like `leader_for_requests`, but for writes, which this member does not propose while it is
-    /// giving up leadership.
+    /// Like `leader_for_requests`, but for writes, which wait while this member defers them.
     pub(super) fn leader_for_writes(&self) -> Option<(Term, NodeId)> {
         self.leader_for_requests()
-            .filter(|_| !self.raft.is_handing_over() && !self.raft.is_leaving())
+            .filter(|_| !self.raft.defers_writes())
     }
 
     pub(super) fn send_message(&mut self, to: NodeId, body: MessageBody) {

@@ -89,33 +89,26 @@ impl Replica {
             return false;
         };
         let is_due = |open: &Open| open.sent_to != Some(leader) || open.retry_at <= now;
-        let mut requests = self.member_requests.open.iter_mut();
-        let Some((&request, open)) = requests.find(|(_, open)| is_due(open)) else {
+        let Some(open) = self
+            .member_requests
+            .open
+            .values_mut()
+            .find(|open| is_due(open))
+        else {
             return false;
         };
-        let is_first_attempt = open.sent_to.replace(leader).is_none();
+        open.sent_to = Some(leader);
         open.retry_at = now + self.config.election_timeout;
         let (token, since, change) = (open.token, open.since, open.change.clone());
         if to == self.raft.id() {
             self.enqueue_change(now, to, token, since, change);
-        } else if let MembershipChange::RaiseFormat { format } = change
-            && !self.supports_format(to, format)
-        {
-            // This leader could not decode the request, so do not send it. Refuse it only on the
-            // first attempt: after that, an earlier leader may have accepted it.
-            if is_first_attempt {
-                let members = alloc::vec![to];
-                self.refuse_change(now, request, MembershipError::FormatUnsupported { members });
-            }
-        } else if self.supports_membership(to) {
+        } else {
             let message = MembershipMessage::Request {
                 token,
                 since,
                 change,
             };
             self.send_message(to, MessageBody::Membership(message));
-        } else if is_first_attempt {
-            self.refuse_change(now, request, MembershipError::UpgradeRequired);
         }
         true
     }

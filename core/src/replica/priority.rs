@@ -23,8 +23,7 @@ impl Replica {
         if self.policy.leader_priority == 0 && !is_saturated || now < self.announced.next_at {
             return;
         }
-        let leader = self.raft.leader_to_ask();
-        let Some(leader) = leader.filter(|&it| self.supports_membership(it)) else {
+        let Some(leader) = self.raft.leader_to_ask() else {
             return;
         };
         let is_healthy = self.impairment().is_none()

@@ -11,7 +11,7 @@ use crate::membership::ClusterFormat;
 use crate::protocol::RequestError;
 use crate::rng::Rng;
 use crate::store::v3::{Call, Error, Outcome, Request, ViewCache};
-use crate::store::{Command, GuardedWrite, Operation, Refusal, StoreError};
+use crate::store::{Command, Operation};
 use crate::time::Instant;
 
 #[derive(Clone, Debug)]
@@ -94,29 +94,9 @@ impl Replica {
         }
     }
 
-    /// Converts a guarded refresh to a plain put before cluster format 3, whose log cannot hold
-    /// guarded writes. The guard, which requires a key rather than a directory, is checked against
-    /// the local state instead. This lets restricted users refresh their keys during an upgrade.
-    pub(super) fn resolve_guard_locally(&self, command: &mut Command) -> Result<(), StoreError> {
-        if let Operation::Guarded {
-            directory: false,
-            write: GuardedWrite::Put(put),
-        } = &command.operation
-            && put.may_expire_directory()
-            && self.membership().format() < ClusterFormat::V3
-        {
-            if let Ok((_, Some(_children))) = self.store.list(&put.path, false) {
-                return Err(StoreError {
-                    reason: Refusal::NotAKey(Some(put.path.clone())),
-                    revision: self.store.revision(),
-                });
-            }
-            command.operation = Operation::Put(put.clone());
-        }
-        Ok(())
-    }
-
-    /// Refuses a command that some member could not decode, and returns whether it did.
+    /// Refuses a command that is too deep to decode or that the active format's log cannot hold,
+    /// and returns whether it did. The format is old until this member has applied the activation,
+    /// which a 0.6.0 leader postpones while a member is down.
     pub(super) fn refuse_undecodable(
         &mut self,
         now: Instant,
@@ -134,7 +114,8 @@ impl Replica {
         let is_supported = if matches!(call.request, Request::Purge(_)) {
             self.membership().format() >= ClusterFormat::V4
         } else if matches!(call.request, Request::Move(_)) {
-            // A release that cannot decode this request cannot load the state of a move either.
+            // The handshake cannot tell 0.5.0 from 0.6.0. It cannot decode this request, but it
+            // cannot load the state of a move either.
             is_active && self.store.auth().move_state().is_some()
         } else {
             is_active

@@ -186,7 +186,7 @@ pub(super) fn peer_ahead(facts: &Facts) -> Result<Option<&Peer>, Need> {
 }
 
 fn runs_old_cluster(facts: &Facts, peer: &Peer) -> bool {
-    // Unrelated clusters can share a token. Releases up to 0.4.0 send no ID.
+    // Unrelated clusters can share a token. A peer of an incompatible version sends no ID.
     peer.state == PeerState::SameCluster
         && (peer.cluster_id).is_none_or(|id| id == facts.directory.cluster_id)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{self, Command};
+use std::process;
 use std::time::Duration;
 
 use quorate_harness::Signal;
@@ -74,15 +74,7 @@ pub(crate) fn peer_url(member: usize) -> String {
 
 impl Cluster {
     pub(crate) fn bootstrap(setup: Setup, directory: &Path) -> Result<Self> {
-        let mut processes = quorate_harness::Cluster::new(&setup.server, directory, &FLAGS);
-        // Pins the cluster format to one that 0.1 supports. Otherwise it would rise once the last
-        // old member is removed, and no old member could join again.
-        if let Some(old_server) = &setup.old_server {
-            let version = Command::new(old_server).arg("--version").output()?.stdout;
-            if version.starts_with(b"quorate 0.1.") {
-                processes.flags.push("--cluster-format=3".to_owned());
-            }
-        }
+        let processes = quorate_harness::Cluster::new(&setup.server, directory, &FLAGS);
         let mut cluster = Self {
             network: Network::new(setup.delay),
             setup,

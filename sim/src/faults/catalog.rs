@@ -30,8 +30,8 @@
 //! * **P7** (wiped disk). It is refused under its old name.
 //! * **P8** (old disk image). The member must notice (R10) and be repaired. Its peers stay up,
 //!   because otherwise Raft's guarantees do not hold.
-//! * **P9** (rolling upgrade and rollback). A format must activate once all members support it, and
-//!   not before.
+//! * **P9** (upgrade and rollback). On a stopped cluster in an old format, a leader must activate
+//!   format 5 before any write. Any other format must wait until all members support it.
 //! * **P12** (lower thresholds). Limits that delay or refuse requests return to production's when
 //!   the faults end.
 //! * **M4** (a member is lost for good). Just after another change, this can cost the quorum. Only
@@ -175,7 +175,7 @@ family! {
     P8 DISK_ROLLBACK gap: 0 disturbs: true shown: ByItsEffects
         "an older copy of a disk is restored",
     P9 UPGRADE gap: 2 disturbs: true shown: AtOnce
-        "a node restarts with a newer or, before activation, an older cluster format",
+        "a node restarts with another old version, or all nodes with the current one",
     P10 SHUTDOWN gap: 12 disturbs: true shown: ByItsEffects
         "a node shuts down gracefully and restarts",
     M8 TRANSFER_LEADERSHIP gap: 6 disturbs: true shown: AtOnce

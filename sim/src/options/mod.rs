@@ -348,7 +348,7 @@ impl Options {
         self.run.has_v3 && self.settings.history_bytes == Settings::default().history_bytes
     }
 
-    /// Whether this mixed run activates cluster format 4, and its v3 clients purge.
+    /// Whether the v3 clients of this mixed run purge.
     pub(crate) fn purges(&self) -> bool {
         let mut draw = Seed::new(self.run.seed).draw(Purpose::Options, u64::MAX, 1);
         self.run.has_v3 && !self.keeps_history() && draw.one_in(3)
@@ -403,8 +403,8 @@ impl Options {
     }
 }
 
-/// The intensity of rolling upgrades (P9). At the lowest, a run usually stays in its old format.
-/// Runs with v3 clients upgrade quickly, since those must wait for the upgrade.
+/// The intensity of upgrades (P9). At the lowest, a run usually stays in its old format until the
+/// faults end. Runs with v3 clients upgrade quickly, since those may have to wait for it.
 fn upgrade_intensity(run: Run, draw: &mut Draw) -> u64 {
     // The restarts of an upgrade would exceed the time bound of T4.
     if run.profile == Profile::LeaderKiller || !draw.one_in(4) {

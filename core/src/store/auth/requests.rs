@@ -67,7 +67,7 @@ impl Operation {
 
 impl Put {
     /// Whether this put sets a TTL, and would accept a directory at its path or create one.
-    pub(crate) fn may_expire_directory(&self) -> bool {
+    fn may_expire_directory(&self) -> bool {
         let may_write_directory = match (&self.when, &self.content) {
             (When::Matches(_), _) => false,
             // v2 accepts an update of a directory only with an empty value.

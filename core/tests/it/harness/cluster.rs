@@ -55,7 +55,7 @@ pub(crate) struct PendingRequest {
 impl Cluster {
     /// Bootstraps `size` members with the default cluster format, and waits for a leader.
     pub(crate) fn new(size: u64) -> Self {
-        Self::with_format(size, ClusterFormat::LATEST)
+        Self::with_format(size, ClusterFormat::MAX)
     }
 
     pub(crate) fn with_format(size: u64, format_max: ClusterFormat) -> Self {
@@ -63,7 +63,7 @@ impl Cluster {
     }
 
     pub(crate) fn with_checkpoint_bytes(size: u64, checkpoint_bytes: usize) -> Self {
-        let mut setup = Setup::with_format(ClusterFormat::LATEST);
+        let mut setup = Setup::with_format(ClusterFormat::MAX);
         setup.config.checkpoint_bytes = checkpoint_bytes;
         Self::with_setup(size, &setup)
     }
@@ -105,7 +105,7 @@ impl Cluster {
             .unwrap();
         let ticket = self.replica(leader).join_ticket(id).unwrap();
         assert!(ticket.is_valid_for(disk));
-        let setup = Setup::with_format(ClusterFormat::LATEST);
+        let setup = Setup::with_format(ClusterFormat::MAX);
         let recovered = setup.recovered_state(&ticket.birth, id);
         let mut options = setup.options(id);
         options.ticket = Some(ticket);

@@ -2,12 +2,13 @@
 
 use quorate_core::membership::MembershipChange::{Add, Claim, Promote, Remove, UpdateUrls};
 use quorate_core::membership::{ClusterFormat, MembershipError as Error};
-use quorate_core::raft::{Configuration, MessageBody};
+use quorate_core::raft::{Configuration, Payload};
+use quorate_core::replica::Input;
 use quorate_core::store::Store;
 use quorate_core::{Config, DiskId, Duration, Index, NodeId, RequestError};
 
 use crate::fixtures::{
-    add_learner, add_voter, identity, membership_error, peer_urls, set, set_sized,
+    add_learner, add_voter, identity, membership_error, millis, path, peer_urls, set, set_sized,
 };
 use crate::harness::{Cluster, Completion, SentMessage, Setup};
 
@@ -28,12 +29,39 @@ fn log_and_snapshot_setups() -> [Setup; 2] {
     })
 }
 
-/// A cluster of the first release, with one key.
-fn format_1_cluster(size: u64) -> Cluster {
-    let mut cluster = Cluster::with_format(size, ClusterFormat::V1);
+/// A cluster of an old release, with one key.
+fn old_cluster(size: u64, format: ClusterFormat) -> Cluster {
+    let mut cluster = Cluster::with_format(size, format);
     let leader = cluster.leader();
     cluster.write(leader, set("/old")).unwrap();
     cluster
+}
+
+/// Stops all members, and starts this version on the disks of `started`.
+fn upgrade(cluster: &mut Cluster, started: &[NodeId]) {
+    for id in cluster.running() {
+        cluster.member(id).options.format_max = ClusterFormat::MAX;
+        cluster.stop(id);
+    }
+    for &id in started {
+        cluster.restart(id);
+    }
+}
+
+/// Asserts that the current leader has appended the activation, and no command before it.
+fn assert_activated_before_writes(cluster: &mut Cluster) {
+    let leader = cluster.leader();
+    let raft = cluster.replica(leader).raft();
+    let first = (1..=raft.last().index.0)
+        .filter_map(|index| raft.entry(Index(index)))
+        .filter(|entry| entry.id.term == raft.hard_state().term)
+        .find_map(|entry| {
+            if let Payload::Membership(membership) = &entry.payload {
+                return (membership.format() == ClusterFormat::MIN).then_some("the activation");
+            }
+            matches!(entry.payload, Payload::Command(_)).then_some("a command")
+        });
+    assert_eq!(first, Some("the activation"));
 }
 
 fn restart_as(cluster: &mut Cluster, id: NodeId, format: ClusterFormat) {
@@ -70,48 +98,78 @@ fn a_new_cluster_activates_the_latest_format_with_its_second_entry() {
     }
 }
 
+/// A format above `ClusterFormat::MIN` is activated in the same way.
 #[test]
-fn activation_waits_until_every_member_runs_the_new_version() {
-    let mut cluster = format_1_cluster(3);
+fn the_step_to_the_next_format_waits_until_every_member_runs_the_new_version() {
+    let (old, new) = (ClusterFormat::V3, ClusterFormat::V4);
+    let mut cluster = old_cluster(3, old);
     let [a, b, c] = cluster.leader_first();
-    restart_as(&mut cluster, a, ClusterFormat::V2);
-    restart_as(&mut cluster, b, ClusterFormat::V2);
+    restart_as(&mut cluster, a, new);
+    restart_as(&mut cluster, b, new);
     // While it is down, b could be rolled back.
     cluster.stop(b);
     cluster.run_for(SETTLE_TIME);
-    restart_as(&mut cluster, c, ClusterFormat::V2);
-    restart_as(&mut cluster, b, ClusterFormat::V1);
-    for sent in &cluster.sent {
-        let body = &sent.message.body;
-        let needs_format_2 = matches!(
-            body,
-            MessageBody::Heartbeat { .. } | MessageBody::Membership(_)
-        );
-        assert!(!needs_format_2, "an old member cannot decode {body}");
-    }
+    restart_as(&mut cluster, c, new);
+    restart_as(&mut cluster, b, old);
     for id in [a, b, c] {
-        assert_eq!(
-            cluster.change(id, add_voter(9)),
-            Err(Error::UpgradeRequired)
-        );
-        assert_eq!(cluster.replica(id).required_format(), ClusterFormat::V1);
+        assert_eq!(cluster.replica(id).required_format(), old);
     }
-    restart_as(&mut cluster, b, ClusterFormat::V2);
-    assert_eq!(cluster.change(b, add_voter(9)), Ok(()));
+    restart_as(&mut cluster, b, new);
+    for id in [a, b, c] {
+        assert_eq!(cluster.store(id).cluster_format(), new);
+    }
+}
+
+#[test]
+fn a_majority_of_a_stopped_cluster_activates_format_5_before_any_write() {
+    for format in (1..=4).map(ClusterFormat) {
+        let mut cluster = old_cluster(3, format);
+        let [a, b, c] = cluster.leader_first();
+        upgrade(&mut cluster, &[b, c]);
+        // These wait for the election, at the future leader and at its follower.
+        let writes = [b, c].map(|id| cluster.submit(id, |it| it.propose(set("/new"))));
+        for write in writes {
+            assert_eq!(cluster.result(write), Ok(()), "format {format}");
+        }
+        assert_activated_before_writes(&mut cluster);
+        cluster.restart(a);
+        assert_voters(&mut cluster, &[a, b, c]);
+        assert_eq!(cluster.store(a).cluster_format(), ClusterFormat::MIN);
+        assert!(cluster.store(a).get(&path("/old"), false).is_ok());
+    }
+}
+
+#[test]
+fn writes_wait_while_an_inherited_joint_configuration_delays_the_activation() {
+    for format in (1..=4).map(ClusterFormat) {
+        let mut cluster = old_cluster(3, format);
+        let [a, b, c] = cluster.leader_first();
+        let removal = |request| Input::ChangeMembership {
+            request,
+            change: Remove { id: c },
+        };
+        cluster.member(b).write_completion = Completion::Manual;
+        cluster.submit(a, |it| it.request(removal));
+        cluster.run_for(millis(200));
+        assert!(cluster.replica(a).raft().configuration().is_joint());
+        upgrade(&mut cluster, &[a, b]);
+        let writes = [a, b].map(|id| cluster.submit(id, |it| it.propose(set("/new"))));
+        for write in writes {
+            assert_eq!(cluster.result(write), Ok(()), "format {format}");
+        }
+        assert_activated_before_writes(&mut cluster);
+        assert_voters(&mut cluster, &[a, b]);
+    }
 }
 
 #[test]
 fn lost_members_of_a_format_1_cluster_can_be_replaced() {
-    let mut cluster = format_1_cluster(5);
+    let mut cluster = old_cluster(5, ClusterFormat::V1);
     let [a, b, c, d, e] = cluster.leader_first();
-    cluster.stop(d);
-    cluster.stop(e);
-    for id in [a, b, c] {
-        restart_as(&mut cluster, id, ClusterFormat::V2);
-    }
+    assert_eq!(cluster.change(b, add_voter(9)), Err(Error::UpgradeRequired));
+    upgrade(&mut cluster, &[a, b, c]);
     let [_, follower, _] = cluster.leader_first();
     cluster.change(follower, Remove { id: d }).unwrap();
-    assert_eq!(cluster.replica(a).required_format(), ClusterFormat::V1);
     cluster.change(follower, Remove { id: e }).unwrap();
     let new = cluster.join(add_voter(9));
     assert_voters(&mut cluster, &[a, b, c, new]);
@@ -340,14 +398,14 @@ fn a_detached_store_starts_a_new_cluster_that_can_grow() {
     store.detach_from_cluster();
     assert_eq!(
         (store.membership(), store.cluster_format()),
-        (None, ClusterFormat::LATEST)
+        (None, ClusterFormat::MAX)
     );
 
     let mut cluster = Cluster::with_setup(
         1,
         &Setup {
             store,
-            ..Setup::with_format(ClusterFormat::LATEST)
+            ..Setup::with_format(ClusterFormat::MAX)
         },
     );
     let voters = [cluster.leader(), cluster.join(add_voter(9))];
@@ -387,7 +445,7 @@ fn leadership_moves_only_to_an_available_voter() {
 /// Under lasting overload, writes take any space that a commit frees.
 #[test]
 fn a_change_is_appended_although_writes_fill_the_uncommitted_log() {
-    let mut setup = Setup::with_format(ClusterFormat::LATEST);
+    let mut setup = Setup::with_format(ClusterFormat::MAX);
     setup.config.uncommitted_bytes_max = 10_000;
     let mut cluster = Cluster::with_setup(3, &setup);
     let [leader, first, second] = cluster.leader_first();

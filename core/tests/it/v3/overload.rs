@@ -17,7 +17,7 @@ fn production_member() -> Member {
     let policy = Policy::production(&config, 0);
     let mut member = Member::single_with(Setup {
         config,
-        ..Setup::with_format(ClusterFormat::LATEST)
+        ..Setup::with_format(ClusterFormat::MAX)
     });
     member.input(Input::SetPolicy(policy));
     member.settle();

@@ -1,14 +1,13 @@
-//! Tests purges, which erase history through a revision so that no copy of an old value remains,
-//! and the activation of cluster format 4, which purges need.
+//! Tests purges, which erase history through a revision so that no copy of an old value remains.
 //!
 //! Keys are written as `key=value@create_revision/mod_revision/version`.
 
 use quorate_core::codec::encode_frame;
-use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};
+use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::raft::Payload;
 use quorate_core::store::v3::{Error, KeyRange, Request};
 use quorate_core::store::{DecodedRow, Loader, Refusal, Row, RowKey, Store};
-use quorate_core::{Duration, Index, NodeId, WatchId};
+use quorate_core::{Index, WatchId};
 
 use super::requests::{format_kvs, keys, put, read_all_at, v3_command};
 use super::test_store::TestStore;
@@ -16,6 +15,7 @@ use crate::fixtures::{next_id, set_value, with_id};
 use crate::golden::{assert_golden, testdata};
 use crate::harness::Cluster;
 
+/// Earlier releases sent this before a purge, and the golden rows hold its token.
 const RAISE_TO_FORMAT_4: MembershipChange = MembershipChange::RaiseFormat {
     format: ClusterFormat::V4,
 };
@@ -68,53 +68,13 @@ impl TestStore {
 }
 
 #[test]
-fn only_a_request_activates_format_4_and_only_if_all_members_offer_it() {
-    let mut cluster = Cluster::with_format(3, ClusterFormat::V4);
-    let [leader, follower, old] = cluster.leader_first();
-    cluster.run_for(Duration::from_secs(5));
-    assert_eq!(cluster.replica(leader).required_format(), ClusterFormat::V3);
+fn a_purge_gets_no_log_entry_before_format_4() {
+    let mut cluster = Cluster::with_format(3, ClusterFormat::V3);
+    let [leader, follower, _] = cluster.leader_first();
     let last = cluster.replica(leader).raft().last();
     let purge = v3_command(Request::Purge(1));
     cluster.write(follower, purge).unwrap();
-    assert_eq!(
-        cluster.replica(leader).raft().last(),
-        last,
-        "a purge gets no log entry before format 4"
-    );
-
-    cluster.member(old).options.format_max = ClusterFormat::V3;
-    cluster.restart(old);
-    let refusal = MembershipError::FormatUnsupported { members: vec![old] };
-    assert_eq!(cluster.change(follower, RAISE_TO_FORMAT_4), Err(refusal));
-
-    cluster.member(old).options.format_max = ClusterFormat::V4;
-    cluster.restart(old);
-    cluster.stop(old);
-    assert_eq!(cluster.change(follower, RAISE_TO_FORMAT_4), Ok(()));
-    assert_eq!(cluster.store(follower).cluster_format(), ClusterFormat::V4);
-}
-
-#[test]
-fn one_member_without_format_5_keeps_the_cluster_in_format_3() {
-    let mut cluster = Cluster::with_format(3, ClusterFormat::V4);
-    let members: [_; 3] = cluster.leader_first();
-    for (id, active) in members.into_iter().zip([3, 3, 5]) {
-        cluster.member(id).options.format_max = ClusterFormat::V5;
-        cluster.restart(id);
-        cluster.run_for(Duration::from_secs(5));
-        assert_eq!(cluster.store(id).cluster_format(), ClusterFormat(active));
-    }
-}
-
-#[test]
-fn a_leader_without_format_4_never_receives_the_request() {
-    let mut cluster = Cluster::with_format(3, ClusterFormat::V3);
-    let [leader, follower, _] = cluster.leader_first();
-    let sent = cluster.sent.len();
-    let members = vec![leader];
-    let refusal = MembershipError::FormatUnsupported { members };
-    assert_eq!(cluster.change(follower, RAISE_TO_FORMAT_4), Err(refusal));
-    assert!(!format!("{:?}", &cluster.sent[sent..]).contains("RaiseFormat"));
+    assert_eq!(cluster.replica(leader).raft().last(), last);
 }
 
 #[test]
@@ -210,14 +170,9 @@ fn the_stored_encodings_of_a_purge_do_not_change() {
     db.write(with_id("id", set_value("/a", "1")));
     db.write(set_value("/a", "2"));
     let purge = v3_command(Request::Purge(2));
-    let members = vec![NodeId(7)];
     let mut text = String::new();
     for (kind, frame) in [
         ("change", encode_frame(0, &RAISE_TO_FORMAT_4)),
-        (
-            "refusal",
-            encode_frame(0, &MembershipError::FormatUnsupported { members }),
-        ),
         ("command", encode_frame(0, &purge)),
     ] {
         text += &format!("{kind} {}\n", frame.escape_ascii());

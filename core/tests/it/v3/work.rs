@@ -27,7 +27,7 @@ enum Status {
 /// A single member with the production policy. Its checkpoints never complete, so all history stays
 /// in memory.
 fn production_member() -> Member {
-    let mut member = Member::single_with(Setup::with_format(ClusterFormat::LATEST));
+    let mut member = Member::single_with(Setup::with_format(ClusterFormat::MAX));
     member.checkpoint_completion = Completion::Manual;
     member.input(Input::SetPolicy(Policy::production(&Config::default(), 0)));
     member.settle();

@@ -111,7 +111,6 @@ impl Members {
             MembershipChange::UpdateUrls { id, ref peer_urls } => {
                 next.set_urls(id, peer_urls, &mut errors)
             }
-            MembershipChange::RaiseFormat { format } => next.format = self.format.max(format),
             _ => unreachable!("the simulator never requests {change:?}"),
         }
         if errors.is_empty() {

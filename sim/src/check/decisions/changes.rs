@@ -2,8 +2,8 @@
 //! G4), and the reasons for refusing one (J6). The manual does not list these:
 //!
 //! * **G3.** A promoted learner responds, has disk space and has caught up.
-//! * **G4.** A format is activated only if every started member has announced it and, unless a
-//!   purge requests it, is up.
+//! * **G4.** A format is activated only if every started member has announced it and is up. Format
+//!   5 is exempt, because every peer of this version supports it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use quorate_core::membership::{
     ClusterFormat, Membership, MembershipChange, MembershipError, MembershipMessage,
 };
-use quorate_core::raft::{Configuration, MessageBody};
+use quorate_core::raft::{Configuration, MessageBody, Payload};
 use quorate_core::{Index, Instant, NodeId, Replica, Thresholds};
 
 use super::change::{Members, is_invalid};
@@ -43,6 +43,8 @@ pub(super) struct Changes {
     latest: Option<Arc<Membership>>,
     formats: Vec<Option<ClusterFormat>>,
     clock: Instant,
+    /// Whether its version supports [`ClusterFormat::MIN`], and so must activate it first.
+    must_activate: bool,
     /// While it leads: each last index that its log has had, and since when.
     log_growth: VecDeque<(Instant, Index)>,
 }
@@ -62,11 +64,19 @@ impl Changes {
 }
 
 impl Checks {
+    /// Records the highest format of the version that starts at `node_index`.
+    pub(crate) fn on_version(&mut self, node_index: usize, format_max: ClusterFormat) {
+        self.records[node_index].decisions.changes.must_activate = format_max >= ClusterFormat::MIN;
+    }
+
     pub(super) fn check_new_membership(&mut self, step: &Step<'_>) -> Verdict {
         let (node_index, replica, raft) = (step.node_index, step.replica, step.replica.raft());
         let new = raft.membership();
         let changes = &mut self.records[node_index].decisions.changes;
         let previous = changes.latest.replace(new.clone());
+        if previous.as_ref().unwrap_or(new).format() < ClusterFormat::MIN {
+            self.check_activation_precedes_writes(step)?;
+        }
         if let Some(old) = previous
             && !Arc::ptr_eq(&old, new)
             && step.leader_term.is_some()
@@ -77,7 +87,7 @@ impl Checks {
         let member = &mut self.records[node_index].decisions;
         let (now, changes) = (member.now(), &mut member.changes);
         changes.clock = now;
-        if new.format() < ClusterFormat::LATEST {
+        if new.format() < ClusterFormat::MAX {
             changes.formats.clear();
             changes
                 .formats
@@ -116,11 +126,7 @@ impl Checks {
         let mut activated = old.clone();
         activated.format = new.format;
         if new.format > old.format && activated == *new {
-            self.check_activation(step, new.format)?;
-            // A leader activates other formats by itself, but format 4 only on request.
-            if new.format != ClusterFormat::V4 {
-                return Ok(());
-            }
+            return self.check_activation(step, new.format);
         }
         let changes = &self.records[node_index].decisions.changes;
         // An automatic promotion counts as a request from time 0. If several fit, the earliest
@@ -207,8 +213,30 @@ impl Checks {
         })
     }
 
+    /// P9, for a step that began in an old format.
+    fn check_activation_precedes_writes(&self, step: &Step<'_>) -> Verdict {
+        let (node_index, record) = (step.node_index, &self.records[step.node_index]);
+        if !record.decisions.changes.must_activate {
+            return Ok(());
+        }
+        let is_activation = |payload: &Payload| {
+            let Payload::Membership(membership) = payload else {
+                return false;
+            };
+            membership.format() >= ClusterFormat::MIN
+        };
+        let write = record
+            .new_entries(step.replica.raft())
+            .take_while(|it| !is_activation(&it.payload))
+            .filter(|it| Some(it.id.term) == step.leader_term)
+            .find(|it| matches!(it.payload, Payload::Command(_)));
+        ensure(write.is_none(), "P9", &[node_index], || {
+            format!("n{node_index} appends {write:?} before the activation")
+        })
+    }
+
     /// G4. Each member must be up, because a stopped one may have been rolled back.
-    fn check_activation(&self, step: &Step<'_>, format: ClusterFormat) -> Verdict {
+    fn check_activation(&mut self, step: &Step<'_>, format: ClusterFormat) -> Verdict {
         let (node_index, raft) = (step.node_index, step.replica.raft());
         let member = &self.records[node_index].decisions;
         let appended = self.records[node_index]
@@ -225,8 +253,12 @@ impl Checks {
             let is_up = member.peers.get(id).last_response.is_some()
                 && member.peers.silence(member.changes.clock, id)
                     < 2 * self.config.election_timeout;
-            let is_requested = format == ClusterFormat::V4;
-            let is_ready = announced >= Some(format) && (is_up || is_bootstrap || is_requested);
+            if format == ClusterFormat::MIN {
+                let is_absent = announced < Some(format) && !is_bootstrap;
+                (self.model.marks).add_if(is_absent, Mark::UpgradedByMajority);
+                continue;
+            }
+            let is_ready = announced >= Some(format) && (is_up || is_bootstrap);
             ensure(is_ready, "G4", &[node_index, other], || {
                 format!(
                     "n{node_index} activates format {format}, but n{other} has announced \
@@ -284,17 +316,6 @@ impl Checks {
             (Some(MembershipError::Removed(it)), MembershipChange::Remove { id }) => {
                 it == id && membership.is_removed(*id)
             }
-            (Some(MembershipError::UpgradeRequired), _) if !replica.raft().is_leader() => {
-                let leader = replica
-                    .raft()
-                    .leader()
-                    .and_then(|id| replica.peer_format(id));
-                membership.format().min(leader.unwrap_or_default()) < ClusterFormat::V2
-            }
-            // A peer may have announced another format since the refusal.
-            (Some(MembershipError::FormatUnsupported { members }), _) => {
-                matches!(change, MembershipChange::RaiseFormat { .. }) && !members.is_empty()
-            }
             (Some(error), _) => {
                 return self.check_refusal(node_index, change, since, error, replica);
             }
@@ -332,9 +353,6 @@ impl Checks {
                 let is_ready =
                     peer.has_kept_up(member.now(), timeout) && !peer.is_full && !peer.is_repairing;
                 *change == MembershipChange::Promote { id } && !is_ready
-            }
-            (MembershipError::FormatUnsupported { members }, Ok(next)) => {
-                next.format > old.format && !members.is_empty()
             }
             (_, Ok(_)) => false,
             (_, Err(errors)) => {

@@ -202,7 +202,6 @@ pub(crate) fn check_acknowledged(
         ),
         MembershipChange::Demote { id } => (id, committed.is_learner(*id) || has_changed_role(*id)),
         MembershipChange::Remove { id } => (id, false),
-        MembershipChange::RaiseFormat { format } => (&NodeId::ZERO, committed.format() >= *format),
         _ => unreachable!("the simulator never requests {change:?}"),
     };
     let has_effect = is_visible || committed.is_removed(*id);

@@ -456,7 +456,7 @@ fn start_replica(
         let connected = Input::PeerConnected {
             peer,
             disk: identity(other).disk,
-            format_max: ClusterFormat::LATEST,
+            format_max: ClusterFormat::MAX,
         };
         replica.handle_input(now, connected);
         let time = QUANTUM / 10 * u32::from(cluster.bounds.pipeline);

@@ -343,8 +343,7 @@ impl Simulation {
     /// Clients repeat a refused write, so a quota on retries or probes could stall them for good.
     fn set_quota(&mut self, write: &Attempt) {
         let node_index = write.node_index();
-        let Some(choices) = MemberPolicy::of(self.ctx.seed, &self.nodes.versions, node_index)
-        else {
+        let Some(choices) = MemberPolicy::of(self.ctx.seed, node_index) else {
             return;
         };
         let applies = write.id().number == 1

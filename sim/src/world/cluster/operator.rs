@@ -26,7 +26,6 @@ pub(in crate::world) enum Topic {
     ReplacedVoter = 2,
     Replacement = 3,
     RefusalOfRemoved = 4,
-    PurgeFormat = 0x70,
 }
 
 impl Topic {
@@ -147,9 +146,7 @@ impl Simulation {
     }
 
     fn accepts_changes(&self, node_index: usize) -> bool {
-        self.nodes.is_running(node_index)
-            && self.is_unpaused(node_index)
-            && !self.nodes.versions[node_index].is_old()
+        self.nodes.is_running(node_index) && self.is_unpaused(node_index)
     }
 
     pub(in crate::world) fn run_operator(&mut self) -> Verdict {

@@ -1,6 +1,5 @@
 //! Routes each event to its handler.
 
-use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::replica::Input;
 
 use crate::check::Verdict;
@@ -10,7 +9,6 @@ use crate::trace::event::Event;
 use crate::workload::client::AttemptId;
 use crate::world::Simulation;
 use crate::world::clients::requests::Failure;
-use crate::world::cluster::operator::Topic;
 use crate::world::cluster::transfers::SnapshotIo;
 use crate::world::heal::{Cluster, Heal};
 use crate::world::observers::power_cuts;
@@ -139,14 +137,6 @@ impl Simulation {
         if self.ctx.options.has_churn() && self.heal.is_none() {
             self.run_operator()?;
         }
-        // Purges need format 4, which a cluster of format 3 activates only on request.
-        let format = self.roster.committed.format();
-        if format == ClusterFormat::V3 && self.ctx.is_fault_phase() && self.ctx.options.purges() {
-            let change = MembershipChange::RaiseFormat {
-                format: ClusterFormat::V4,
-            };
-            self.submit(change, &mut Topic::PurgeFormat.draw(&self.ctx))?;
-        }
         for node_index in 0..self.nodes.len() {
             self.storages
                 .expire_interrupted(&self.ctx, &self.nodes, node_index);
@@ -172,9 +162,7 @@ impl Simulation {
         self.ctx.fault_phase_ended = Some(self.ctx.now);
         self.ctx.faults.stop();
         self.network.heal();
-        if self.nodes.versions.has_upgrade_begun() {
-            (0..self.nodes.len()).for_each(|node_index| self.force_upgrade(node_index));
-        }
+        self.upgrade_all();
         (0..self.nodes.len()).for_each(|node_index| self.end_faults(node_index));
         self.restore_timeouts();
         self.heal = Some(Heal::begin(&mut Cluster::new(self)));

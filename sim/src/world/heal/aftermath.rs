@@ -8,7 +8,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_core::membership::ClusterFormat;
 use quorate_core::store::v3::{KeyRange, Op, Range, Request};
 use quorate_core::store::{Operation, Settings, Value};
 
@@ -128,7 +127,6 @@ impl Aftermath {
     ) -> Option<Self> {
         let roster = &cluster.roster;
         let is_possible = cluster.ctx.options.run.has_v3
-            && roster.committed.format() >= ClusterFormat::V5
             && (roster.voters().iter()).all(|&it| cluster.checks.has_checkpoints(it));
         let mut recent = || draw.below(5).cast_signed();
         let mut actions = vec![

@@ -42,9 +42,8 @@ enum Phase {
 impl Failover {
     pub(super) fn plan(cluster: &Cluster<'_>) -> Option<Self> {
         let voters = cluster.roster.voters();
-        let is_possible = voters.len() > 2
-            && cluster.ctx.options.config.heartbeat_interval >= HEARTBEAT_MIN
-            && !voters.iter().any(|&it| cluster.nodes.versions[it].is_old());
+        let is_possible =
+            voters.len() > 2 && cluster.ctx.options.config.heartbeat_interval >= HEARTBEAT_MIN;
         is_possible.then_some(Self {
             round: 0,
             crashes: 0,

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_core::membership::ClusterFormat;
 use quorate_core::session::Renewal;
 use quorate_core::store::v3::{Call, Reply, Request};
 use quorate_core::store::{Consistency, Content, Operation, Path, Store, When};
@@ -141,9 +140,7 @@ impl Holder {
 
 impl Cluster<'_> {
     pub(super) fn timer(&self, number: u64, prefers_lease: bool, ttl: Duration) -> Timer {
-        let has_v3 =
-            self.ctx.options.run.has_v3 && self.roster.committed.format() >= ClusterFormat::V3;
-        let is_lease = prefers_lease && has_v3;
+        let is_lease = prefers_lease && self.ctx.options.run.has_v3;
         Timer {
             // An arbitrary base, which sets these IDs apart from those of the workload.
             id: 0x401d_0000 + number.cast_signed(),

@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use quorate_core::membership::ClusterFormat;
 use quorate_core::space::SpaceLimits;
 use quorate_core::store::Value;
 
@@ -69,7 +68,6 @@ impl Rejoin {
         // Clients may have changed the settings with which the run began.
         let settings = cluster.nodes[leader].running().replica.store().settings();
         let is_possible = cluster.roster.voters().len() > 2
-            && cluster.roster.committed.format() >= ClusterFormat::V5
             && settings.history_bytes <= HISTORY_BYTES_MAX
             && config.log_bytes_max <= LOG_BYTES_MAX
             && cluster

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use quorate_core::Index;
-use quorate_core::membership::ClusterFormat;
 
 use super::Cluster;
 use crate::check::progress::liveness;
@@ -104,17 +103,9 @@ impl DiskCopies {
 impl Rollback {
     pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
         let voters = cluster.roster.voters();
-        let is_possible = cluster.ctx.options.enables(Fault::DISK_ROLLBACK)
-            && voters.len() > 2
-            && cluster.roster.committed.format() >= ClusterFormat::V2;
+        let is_possible = cluster.ctx.options.enables(Fault::DISK_ROLLBACK) && voters.len() > 2;
         let node_index = *draw.pick(&voters);
-        // Only from format 5 on do followers know how much their leader has synced, and can reveal
-        // that it was rolled back within its own term.
-        let reports_syncs = cluster.roster.committed.format() >= ClusterFormat::V5;
-        let leader = cluster
-            .nodes
-            .leader()
-            .filter(|_| reports_syncs && draw.percent(75));
+        let leader = cluster.nodes.leader().filter(|_| draw.percent(75));
         let diverges = leader.is_some() && draw.percent(50);
         is_possible.then(|| Self {
             node_index: leader.unwrap_or(node_index),

@@ -1,9 +1,7 @@
-//! Scenario: large writes each occupy a slow link for longer than an election timeout. From cluster
-//! format 2 on, they must succeed, be sent once, and cause no election (V10).
+//! Scenario: large writes each occupy a slow link for longer than an election timeout. They must
+//! succeed, be sent once, and cause no election (V10).
 
 use std::time::Duration;
-
-use quorate_core::membership::ClusterFormat;
 
 use super::probe::probe_write;
 use super::{Choice, Cluster, Heal, Stage};
@@ -30,11 +28,9 @@ impl Heal {
         }
     }
 
-    /// Returns whether the scenario starts. Format 1 has no heartbeat that can overtake an append.
+    /// Returns whether the scenario starts.
     pub(super) fn begin_slow_link(&mut self, cluster: &mut Cluster<'_>) -> bool {
-        let wanted = cluster.draw(Choice::SlowLink).percent(12)
-            && self.healthy.len() > 1
-            && cluster.roster.committed.format() >= ClusterFormat::V2;
+        let wanted = cluster.draw(Choice::SlowLink).percent(12) && self.healthy.len() > 1;
         let Some(leader) = cluster.nodes.leader_of(&self.healthy).filter(|_| wanted) else {
             return false;
         };

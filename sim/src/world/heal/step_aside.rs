@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Input;
 use quorate_core::{Failover, V2Index};
 
@@ -87,9 +86,7 @@ impl StepAside {
     pub(super) fn plan(cluster: &Cluster<'_>, draw: &mut Draw) -> Option<Self> {
         let voters = cluster.roster.voters();
         let timeout_max = cluster.ctx.timeout_max();
-        let is_possible = voters.len() > 2
-            && cluster.roster.committed.format() >= ClusterFormat::V2
-            && !cluster.ctx.options.enables(Fault::EXCESSIVE_DRIFT);
+        let is_possible = voters.len() > 2 && !cluster.ctx.options.enables(Fault::EXCESSIVE_DRIFT);
         let is_checkpoint = draw.percent(50);
         let causes: &[Cause] = if is_checkpoint {
             &[Cause::CheckpointsFail, Cause::CheckpointHangs]

@@ -74,7 +74,7 @@ impl Simulation {
         let Hint { to, peer, .. } = hint;
         let is_listening = self.nodes.is_running(to) && self.is_unpaused(to);
         let is_wanted = self.ctx.is_fault_phase() || hint.is_for_scenario;
-        if !is_listening || self.nodes.versions[to].is_old() || !is_wanted {
+        if !is_listening || !is_wanted {
             return Ok(());
         }
         self.feed_input(to, Input::PeerGone { peer });

@@ -16,6 +16,7 @@ use crate::world::Simulation;
 use crate::world::event_loop::streams;
 use crate::world::injection::injector::Injection;
 use crate::world::member::deferred::Backup;
+use crate::world::member::upgrade::UpgradeStep;
 
 /// Three variants of a leadership transfer are unusual, and may have to be refused.
 const TRANSFER_VARIANTS: u64 = 8;
@@ -101,14 +102,12 @@ impl Simulation {
             Fault::UPGRADE => {
                 injection.record(&mut self.ctx, node_index);
                 let (in_service, draw) = (self.nodes.in_service(), &mut injection.draw);
-                let changed = self.nodes.versions.change(
-                    &self.ctx.options,
-                    &self.roster,
-                    &in_service,
-                    node_index,
-                    draw,
-                );
-                return changed.map_or(Ok(()), |it| self.shut_down(it));
+                let versions = &mut self.nodes.versions;
+                match versions.change(&self.roster, &in_service, node_index, draw) {
+                    Some(UpgradeStep::Restart(changed)) => return self.shut_down(changed),
+                    Some(UpgradeStep::ReplaceAll) => self.upgrade_all(),
+                    None => {}
+                }
             }
             Fault::SHUTDOWN => {
                 injection.record(&mut self.ctx, node_index);

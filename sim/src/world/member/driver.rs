@@ -435,9 +435,8 @@ impl Simulation {
         let mut arrivals = self
             .network
             .send(self.ctx.now, from, to, kind, &mut self.ctx.faults);
-        // Control messages overtake bulk data, except with the old version, which has one stream.
-        let has_lanes = !self.nodes.versions[from].is_old() && !self.nodes.versions[to].is_old();
-        let lane = if has_lanes && body.is_control() {
+        // Control messages overtake bulk data.
+        let lane = if body.is_control() {
             Lane::Control
         } else {
             Lane::Bulk

@@ -124,10 +124,12 @@ impl Simulation {
         self.checks.on_wal_recovered(node_index, log_bytes);
         self.disk_copies
             .on_start(&self.ctx, &mut self.network, &mut self.checks, node_index);
-        let options = self
-            .nodes
-            .versions
-            .select(&self.roster, node_index, &recovered);
+        let versions = &mut self.nodes.versions;
+        let (options, upgrade) = versions.select(&self.roster, node_index, &recovered);
+        if let Some(mark) = upgrade {
+            self.checks.model.marks.add(mark);
+        }
+        self.checks.on_version(node_index, options.format_max);
         let replica = Replica::builder(recovered, options)
             .config(self.ctx.options.config.clone())
             .policy(self.policy(node_index))
@@ -377,13 +379,28 @@ impl Simulation {
     }
 
     pub(in crate::world) fn force_upgrade(&mut self, node_index: usize) {
-        if self.nodes.versions.install_latest(node_index) && self.nodes.is_running(node_index) {
+        if self.nodes.versions.install_next(node_index) && self.nodes.is_running(node_index) {
             self.restart(node_index);
         }
     }
 
+    /// Kills all old versions at once, so that none of them runs beside this version.
+    pub(in crate::world) fn upgrade_all(&mut self) {
+        self.nodes.versions.retire_old_versions();
+        for node_index in 0..self.nodes.len() {
+            if !self.nodes.versions.install_next(node_index) || !self.nodes.is_running(node_index) {
+                continue;
+            }
+            // Unequal downtimes often leave a bare majority to activate the format.
+            match self.ctx.is_fault_phase() {
+                true => self.crash_and_restart(node_index),
+                false => self.restart(node_index),
+            }
+        }
+    }
+
     pub(in crate::world) fn policy(&mut self, node_index: usize) -> Policy {
-        let policy = MemberPolicy::of(self.ctx.seed, &self.nodes.versions, node_index);
+        let policy = MemberPolicy::of(self.ctx.seed, node_index);
         policy.map_or_else(Policy::default, |it| it.initial(&mut self.ctx))
     }
 

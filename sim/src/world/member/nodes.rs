@@ -136,7 +136,7 @@ impl Nodes {
     /// entry for an effect of the input. An extra `Deadline` makes it append the entry separately.
     pub(in crate::world) fn allow_activation(&mut self, ctx: &Context, node_index: usize) {
         let local = self[node_index].clock.read(ctx.now);
-        let supported = self.versions[node_index].running.automatic();
+        let supported = self.versions[node_index].running;
         if let Some(process) = self[node_index].process_mut()
             && process.replica.required_format() < supported
         {

@@ -2,7 +2,6 @@
 //! short run reaches the code beyond each limit.
 //!
 //! One run in ten has no policy, like a program that embeds the library without setting one.
-//! Members of the old version never have one, which checks that it has no effect on the state.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -14,7 +13,6 @@ use crate::env::network::Network;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose, Seed};
 use crate::world::event_loop::context::Context;
-use crate::world::member::upgrade::Versions;
 
 /// Separates these draws from those of the options.
 const STREAM: u64 = 1 << 32;
@@ -32,9 +30,9 @@ pub(in crate::world) struct MemberPolicy {
 }
 
 impl MemberPolicy {
-    pub(in crate::world) fn of(seed: Seed, versions: &Versions, node_index: usize) -> Option<Self> {
+    pub(in crate::world) fn of(seed: Seed, node_index: usize) -> Option<Self> {
         let is_enabled = seed.draw(Purpose::Options, STREAM, 0).percent(90);
-        (is_enabled && !versions[node_index].is_old()).then_some(Self { seed, node_index })
+        is_enabled.then_some(Self { seed, node_index })
     }
 
     pub(in crate::world) fn initial(self, ctx: &mut Context) -> Policy {

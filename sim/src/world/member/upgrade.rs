@@ -1,5 +1,11 @@
-//! Software versions and rolling upgrades (P9). An old version is the current replica, limited to
-//! cluster format 1, 2 or 4.
+//! Upgrades (P9), including the start of this version on a stopped cluster in an old format.
+//!
+//! Such a run begins with *old versions*: the current replica, limited to a format from 1 to 4. The
+//! workload and the faults give them unequal logs, checkpoints and unfinished membership changes.
+//! Then all of them are killed at once, and this version starts on their disks.
+//!
+//! Some old clusters first go from one old format to the next, one member at a time and with
+//! rollbacks. That is how formats above [`ClusterFormat::MIN`] are activated too.
 
 use std::ops;
 
@@ -12,12 +18,19 @@ use quorate_core::raft::{MessageBody, Payload};
 use crate::check::v3::request::call_in;
 use crate::check::{Verdict, Violation, ensure};
 use crate::faults::kind::Fault;
+use crate::marks::Mark;
 use crate::options::Options;
 use crate::rng::{Draw, Purpose, Seed};
 use crate::world::cluster::roster::Roster;
 
 #[derive(Debug)]
-pub(in crate::world) struct Versions(Vec<Version>);
+pub(in crate::world) struct Versions {
+    nodes: Vec<Version>,
+    /// The version from which a rolling upgrade starts, and to which a node can be rolled back.
+    previous: ClusterFormat,
+    /// The version to which it leads. It equals `previous` if there is no rolling upgrade.
+    next: ClusterFormat,
+}
 
 /// The highest cluster format that a node's software supports.
 #[derive(Clone, Copy, Debug)]
@@ -30,96 +43,105 @@ pub(in crate::world) struct Version {
     highest: ClusterFormat,
 }
 
-impl Version {
-    fn initial(options: &Options, node_index: usize) -> Self {
-        let format = if options.enables(Fault::UPGRADE) && node_index < options.members {
-            old_format(options)
-        } else {
-            ClusterFormat::LATEST
-        };
-        Self {
-            running: format,
-            installed: format,
-            highest: format,
-        }
-    }
-
-    /// Whether it predates membership changes, policies and message lanes.
-    pub(in crate::world) fn is_old(self) -> bool {
-        self.running == ClusterFormat::V1
-    }
+/// What an operator does next.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::world) enum UpgradeStep {
+    /// Restarts this node, on which another old version has been installed.
+    Restart(usize),
+    /// Stops all nodes, and starts this version.
+    ReplaceAll,
 }
 
 impl Versions {
     pub(in crate::world) fn new(options: &Options, node_count: usize) -> Self {
-        Self(
-            (0..node_count)
-                .map(|it| Version::initial(options, it))
-                .collect(),
-        )
+        let (previous, next) = initial_formats(options);
+        let version = |node_index| {
+            let is_initial = node_index < options.members;
+            let format = if is_initial { previous } else { next };
+            Version {
+                running: format,
+                installed: format,
+                highest: format,
+            }
+        };
+        Self {
+            nodes: (0..node_count).map(version).collect(),
+            previous,
+            next,
+        }
     }
 
-    /// Usually upgrades the next old node. Otherwise rolls `node_index` back, if no newer format is
-    /// active yet. Returns the node to restart.
+    /// Usually upgrades the next node of a rolling upgrade, or else rolls `node_index` back if the
+    /// newer format is not active yet. Otherwise the time of the old versions is over.
     pub(in crate::world) fn change(
         &mut self,
-        options: &Options,
         roster: &Roster,
         in_service: &[usize],
         node_index: usize,
         draw: &mut Draw,
-    ) -> Option<usize> {
-        let is_old = |&&it: &&usize| self[it].installed < ClusterFormat::LATEST;
-        let previous = old_format(options);
-        let (node_index, format) = match in_service.iter().find(is_old) {
-            Some(&old) if draw.percent(85) => (old, ClusterFormat::LATEST),
-            _ if roster.committed.format() <= previous => (node_index, previous),
-            _ => return None,
+    ) -> Option<UpgradeStep> {
+        if self.next >= ClusterFormat::MIN {
+            return None;
+        }
+        let is_behind = |&&it: &&usize| self[it].installed < self.next;
+        let may_roll_back = self.previous < self.next && roster.committed.format() <= self.previous;
+        let (node_index, format) = match in_service.iter().find(is_behind) {
+            Some(&behind) if draw.percent(80) => (behind, self.next),
+            _ if may_roll_back && draw.percent(75) => (node_index, self.previous),
+            // Waiting lets the old cluster write more data.
+            _ => return draw.percent(50).then_some(UpgradeStep::ReplaceAll),
         };
-        self.0[node_index].installed = format;
-        Some(node_index)
+        self.nodes[node_index].installed = format;
+        Some(UpgradeStep::Restart(node_index))
     }
 
-    pub(in crate::world) fn has_upgrade_begun(&self) -> bool {
-        self.0
-            .iter()
-            .any(|it| it.installed.max(it.highest) == ClusterFormat::LATEST)
+    /// Makes this version the one that [`install_next`](Self::install_next) installs.
+    pub(in crate::world) const fn retire_old_versions(&mut self) {
+        (self.previous, self.next) = (ClusterFormat::MAX, ClusterFormat::MAX);
     }
 
-    /// Installs the new version, and returns whether the node's latest process is older.
-    pub(in crate::world) fn install_latest(&mut self, node_index: usize) -> bool {
-        self.0[node_index].installed = ClusterFormat::LATEST;
-        self[node_index].running < ClusterFormat::LATEST
+    /// Installs the newest version in use, and returns whether the node's latest process is older.
+    pub(in crate::world) fn install_next(&mut self, node_index: usize) -> bool {
+        self.nodes[node_index].installed = self.next;
+        self[node_index].running < self.next
     }
 
-    /// A healthy cluster must use the highest automatic format that all its voters support.
-    pub(in crate::world) fn check_format(&self, roster: &Roster) -> Verdict {
-        let voters = roster.voters();
-        let supported = voters
-            .iter()
-            .map(|&node_index| self[node_index].running.automatic())
-            .min();
-        let active = roster.committed.format().automatic();
-        ensure(Some(active) == supported, "P9", &voters, || {
-            format!("the cluster uses format {active}, but its members support {supported:?}")
+    /// Once the faults have ended, all members run this version and must activate its format.
+    pub(in crate::world) fn check_format(roster: &Roster) -> Verdict {
+        let active = roster.committed.format();
+        ensure(active == ClusterFormat::MAX, "P9", &roster.voters(), || {
+            format!("the cluster stays in format {active}")
         })
     }
 
+    /// Selects the version that starts on `recovered`. The mark is that of this version's first
+    /// start on data of an old one.
     pub(in crate::world) fn select(
         &mut self,
         roster: &Roster,
         node_index: usize,
         recovered: &RecoveredState,
-    ) -> ClusterOptions {
+    ) -> (ClusterOptions, Option<Mark>) {
         let stored = Membership::recovered(&recovered.birth, &recovered.store, &recovered.entries);
-        let version = &mut self.0[node_index];
-        // The old version cannot open a directory in a newer format.
+        let version = &mut self.nodes[node_index];
+        // An old version cannot open a directory in a newer format.
         version.running = version.installed.max(stored.format());
+        let is_first =
+            version.highest < ClusterFormat::MIN && version.running >= ClusterFormat::MIN;
         version.highest = version.highest.max(version.running);
         let mut options = ClusterOptions::new(ClusterSecret([recovered.seed.to_le_bytes()[0]; 32]));
         options.format_max = version.running;
         options.ticket = roster.machines[node_index].ticket.clone();
-        options
+        let is_command = |payload: &Payload| matches!(payload, Payload::Command(_));
+        let has_data = recovered.entries.iter().any(|it| is_command(&it.payload));
+        let mark = match stored.format() {
+            ClusterFormat::V1 => Some(Mark::UpgradedFormat1),
+            ClusterFormat::V2 => Some(Mark::UpgradedFormat2),
+            ClusterFormat::V3 => Some(Mark::UpgradedFormat3),
+            ClusterFormat::V4 => Some(Mark::UpgradedFormat4),
+            _ => None,
+        };
+        (options, mark.filter(|_| is_first && has_data))
     }
 
     /// Whether the software at `to` understands a message. If not, that violates P9, unless `to` is
@@ -143,13 +165,20 @@ impl ops::Index<usize> for Versions {
     type Output = Version;
 
     fn index(&self, node_index: usize) -> &Version {
-        &self.0[node_index]
+        &self.nodes[node_index]
     }
 }
 
-fn old_format(options: &Options) -> ClusterFormat {
+/// The versions at the start and at the end of the rolling upgrade with which a run begins.
+fn initial_formats(options: &Options) -> (ClusterFormat, ClusterFormat) {
+    if !options.enables(Fault::UPGRADE) {
+        return (ClusterFormat::MAX, ClusterFormat::MAX);
+    }
     let mut draw = Seed::new(options.run.seed).draw(Purpose::Options, u64::MAX, 0);
-    *draw.pick(&[ClusterFormat::V1, ClusterFormat::V2, ClusterFormat::V4])
+    // There is none from format 1, because a real member of that format decodes no membership
+    // message, and the replica sends those to any peer.
+    let (previous, next) = *draw.pick(&[(1, 1), (1, 1), (2, 2), (3, 3), (4, 4), (2, 3), (2, 4)]);
+    (ClusterFormat(previous), ClusterFormat(next))
 }
 
 fn format_of(body: &MessageBody) -> ClusterFormat {
@@ -167,15 +196,8 @@ fn format_of(body: &MessageBody) -> ClusterFormat {
     if let MessageBody::Membership(MembershipMessage::Synced { .. }) = body {
         return ClusterFormat::V5;
     }
-    let is_new = matches!(
-        body,
-        MessageBody::Heartbeat { .. }
-            | MessageBody::HeartbeatReply { .. }
-            | MessageBody::Membership(_)
-    );
-    if is_new {
-        ClusterFormat::V2
-    } else {
-        ClusterFormat::V1
+    if let MessageBody::Heartbeat { .. } | MessageBody::HeartbeatReply { .. } = body {
+        return ClusterFormat::V2;
     }
+    ClusterFormat::V1
 }
