@@ -29,7 +29,8 @@ need_release() {
     old_programs=${QUORATE_OLD_BINARIES:-${tools:?}/release-$release}
 }
 
-# Runs the released server in clusters with today's.
+# Runs the released server in clusters with today's, which must refuse it only if it is pinned below
+# cluster format 5.
 gate_upgrade() {
     need_release
     need_mkfs

@@ -38,7 +38,7 @@ pub struct Options {
     /// With a permit, the member bootstraps despite `join`, unless that cluster already runs.
     pub permit: Permit,
     /// `--cluster-format`: the highest cluster format to offer, by default the latest. It has no
-    /// effect once a higher one is active.
+    /// effect once a higher one is active, and one below [`ClusterFormat::MIN`] counts as that.
     pub cluster_format: ClusterFormat,
     /// `--leader-priority`: leadership moves to the healthy member for which this is highest.
     pub leader_priority: u16,

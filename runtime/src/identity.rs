@@ -51,7 +51,7 @@ pub(crate) fn seed() -> u64 {
     u64::from_le_bytes(random::bytes())
 }
 
-/// A candidate for the cluster secret, used if this member activates cluster format 2.
+/// A candidate for the cluster secret, used if this member leads before there is one.
 pub(crate) fn cluster_secret() -> ClusterSecret {
     ClusterSecret(random::bytes())
 }

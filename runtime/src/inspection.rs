@@ -143,6 +143,8 @@ impl Inspection {
         )?;
         let is_original = |response: &Response| match response {
             Response::Hello { sender, .. } => sender.disk == enrollment.me.disk,
+            // It does not say who it is, and two members with one identity could lose writes.
+            Response::Incompatible => true,
             Response::Silence | Response::Own | Response::Starting => false,
         };
         Ok(if responses.iter().any(is_original) {
@@ -232,6 +234,8 @@ impl Inspection {
         match response {
             Response::Silence | Response::Own => PeerState::Absent,
             Response::Starting => PeerState::Starting,
+            // Probably a member that is not upgraded yet. No cluster may be forced beside it.
+            Response::Incompatible => PeerState::SameCluster,
             Response::Hello { sender, token, .. } => match token {
                 Some(token) if token == own_token => PeerState::SameCluster,
                 Some(token) if Origin::of_token(token).is_some() => PeerState::ForcedCluster,

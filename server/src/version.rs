@@ -1,14 +1,12 @@
-//! The etcd version reported to clients, in `/version` and as metrics. It depends on the cluster
-//! format, and on the version that this member is configured to report.
+//! The etcd version reported to clients, in `/version` and as metrics. It depends on the version
+//! that this member is configured to report.
 
 use std::fmt;
-use std::sync::{Arc, Weak};
 
 use http::{Method, StatusCode};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
-use quorate_core::membership::ClusterFormat;
 use quorate_runtime::Node;
 
 use crate::config::EtcdVersion;
@@ -23,25 +21,12 @@ pub(crate) struct Versions {
 }
 
 impl Versions {
-    pub(crate) fn of(node: &Node, reported: EtcdVersion) -> Self {
-        let format = if is_v3_active(node) {
-            node.membership().format().max(ClusterFormat::V3)
+    pub(crate) fn of(reported: EtcdVersion) -> Self {
+        let server = reported.server();
+        let cluster = if reported == EtcdVersion::V3_5 {
+            "3.5.0"
         } else {
-            ClusterFormat::V2
-        };
-        Self::in_format(format, reported)
-    }
-
-    /// The versions for a cluster in `format`. Before v3 is active, a member reports the same fixed
-    /// versions as the older releases that may be in its cluster. Below format 5, the cluster may
-    /// have members that report 3.5, so that is the cluster's version.
-    pub(crate) fn in_format(format: ClusterFormat, reported: EtcdVersion) -> Self {
-        let (server, cluster) = if format < ClusterFormat::V3 {
-            ("3.4.23", "3.4.0")
-        } else if format < ClusterFormat::V5 || reported == EtcdVersion::V3_5 {
-            (reported.server(), "3.5.0")
-        } else {
-            (reported.server(), "3.7.0")
+            "3.7.0"
         };
         Self { server, cluster }
     }
@@ -61,33 +46,23 @@ pub(crate) fn is_v3_active(node: &Node) -> bool {
     node.v3_header().revision > 0
 }
 
-/// `GET /version`, for a cluster in the latest format.
+/// `GET /version`, with the default version.
 pub(crate) fn serve(method: &Method) -> Reply {
-    Versions::in_format(ClusterFormat::LATEST, EtcdVersion::V3_7).serve(method)
+    Versions::of(EtcdVersion::V3_7).serve(method)
 }
 
 #[derive(Debug)]
-struct VersionMetrics {
-    member: Weak<Member>,
-    reported: EtcdVersion,
-}
+struct VersionMetrics(Versions);
 
-pub(crate) fn register_metrics(member: &Arc<Member>, reported: EtcdVersion) {
-    // A strong reference would be a cycle, because the member owns the registry.
-    let collector = Box::new(VersionMetrics {
-        member: Arc::downgrade(member),
-        reported,
-    });
+pub(crate) fn register_metrics(member: &Member, reported: EtcdVersion) {
+    let collector = Box::new(VersionMetrics(Versions::of(reported)));
     let metrics = member.node.metrics();
     metrics.register(|registry| registry.register_collector(collector));
 }
 
 impl Collector for VersionMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let Some(member) = self.member.upgrade() else {
-            return Ok(());
-        };
-        let Versions { server, cluster } = Versions::of(&member.node, self.reported);
+        let Versions { server, cluster } = self.0;
         let cluster = cluster.trim_end_matches(".0");
         for (name, label, version) in [
             ("etcd_server_version", "server_version", server),

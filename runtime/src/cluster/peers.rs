@@ -50,7 +50,7 @@ impl Peers {
         let token = options.token.clone();
         Self {
             options: TransportOptions {
-                format_max: (options.cluster_format).clamp(ClusterFormat::V1, ClusterFormat::MAX),
+                format_max: (options.cluster_format).clamp(ClusterFormat::MIN, ClusterFormat::MAX),
                 tls_options: options.peer_tls_options.clone(),
                 ..TransportOptions::new(listen, tls, token, me)
             },

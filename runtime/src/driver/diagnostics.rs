@@ -58,10 +58,6 @@ impl Driver {
                     .transport()
                     .and_then(|it| it.rehearsal_error(node)),
                 format_max: replica.peer_format(node),
-                lacks_demotions: self
-                    .peers
-                    .transport()
-                    .is_some_and(|it| it.lacks_demotions(node)),
                 lag: progress
                     .as_ref()
                     .map(|it| last.0.saturating_sub(it.matched.0)),

@@ -72,11 +72,7 @@ impl Driver {
                 unknown => error!(?unknown, "quorate-core is newer than quorate-runtime"),
             }
         }
-        let can_respond = |id| {
-            self.peers
-                .transport()
-                .is_some_and(|it| it.supports_hashes(id))
-        };
+        let can_respond = |id| self.peers.transport().is_some_and(|it| it.is_connected(id));
         if !self.hashes.waiting.is_empty() && self.hashes.check.is_settled(can_respond) {
             for done in self.hashes.waiting.drain(..) {
                 let _ = done.send(());

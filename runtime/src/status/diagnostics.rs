@@ -66,8 +66,6 @@ pub struct PeerStatus {
     pub redial_error: Option<PeerError>,
     /// The highest cluster format in its last handshake.
     pub format_max: Option<ClusterFormat>,
-    /// Whether it is connected, and its release predates demotions.
-    pub lacks_demotions: bool,
     /// Log entries that it has not acknowledged. Known only on the leader.
     pub lag: Option<u64>,
     /// Its replication state. Known only on the leader.

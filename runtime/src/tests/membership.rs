@@ -326,33 +326,16 @@ async fn an_interrupted_force_is_finished_by_the_next_start() {
 }
 
 #[tokio::test]
-async fn directories_keep_their_format_until_every_member_offers_a_higher_one() {
+async fn a_new_cluster_activates_format_5_even_if_an_option_names_a_lower_one() {
     let [mut a, mut b] = ["a", "b"].map(Host::new);
     a.options.cluster.extend(b.options.cluster.clone());
     b.options.cluster = a.options.cluster.clone();
     b.options.cluster_format = ClusterFormat::V1;
     tokio::join!(a.start(), b.start());
     for host in [&a, &b] {
-        host.write("/old").await;
-        assert_eq!(host.node().membership().format(), ClusterFormat::V1);
-        assert_eq!(host.directory_format(), [3]);
-    }
-    // Each case has b's `--cluster-format`, and the resulting cluster and directory formats. The
-    // last shows that the flag cannot lower an active format.
-    for (limit, active, directory) in [
-        (Some(2), 2, 4),
-        (Some(4), 3, 5),
-        (None, 5, 7),
-        (Some(1), 5, 7),
-    ] {
-        b.kill().await;
-        b.options.cluster_format = limit.map_or(ClusterFormat::MAX, ClusterFormat);
-        b.start().await;
-        for host in [&a, &b] {
-            let is_active = || host.node().membership().format() == ClusterFormat(active);
-            eventually("activation", async || is_active().then_some(())).await;
-            host.write("/new").await;
-            assert_eq!(host.directory_format(), [directory]);
-        }
+        host.write("/key").await;
+        assert_eq!(host.node().membership().format(), ClusterFormat::V5);
+        let is_marked = || host.directory_format() == [7];
+        eventually("the directory's format", async || is_marked().then_some(())).await;
     }
 }

@@ -60,7 +60,7 @@ impl Network {
     ) -> Result<Arc<Peer>, Failure> {
         let mut handshake = self.handshake(hello, dialed);
         handshake.lacks_certificate = proof == Proof::RecordedKey;
-        let voucher = hello.extension.as_ref().and_then(|it| it.voucher.as_ref());
+        let voucher = hello.extension.voucher.as_ref();
         let is_vouched = |secret, id: &PeerId| {
             voucher.is_some_and(|tag| hmac::verify(&key(secret), &voucher_input(id), tag).is_ok())
         };
@@ -92,7 +92,7 @@ impl Network {
 
     fn handshake(&self, hello: &Hello, dialed: Option<&Peer>) -> Handshake {
         let formats = |it: Versions| ClusterFormat(it.lowest)..=ClusterFormat(it.highest);
-        let addressee = hello.extension.as_ref().and_then(|extension| extension.to);
+        let addressee = hello.extension.to;
         let mut handshake = Handshake::new(hello.sender.clone(), hello.token.clone());
         handshake.cluster = hello.cluster;
         // The lineage names only the latest of the clusters that the sender has replaced.

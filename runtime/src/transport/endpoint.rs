@@ -237,7 +237,7 @@ async fn accept(
             let _ = timeout(HELLO_DELIVERY_TIMEOUT, connection.closed()).await;
         } else if is_for(Reason::Cluster)
             && let Some(predecessor) = &network.predecessor
-            && predecessor.on_hello(&hello, &network.me.name)
+            && predecessor.on_hello(&hello)
         {
             // Only the signed hello can stop the peer, and it may have to cross a poor link.
             let _ = timeout(network.limits.hello_timeout, connection.closed()).await;

@@ -9,7 +9,7 @@
 //! two connections by a man in the middle.
 
 use quinn::{Connection, RecvStream, SendStream};
-use quorate_core::membership::ClusterFormat;
+use quorate_core::membership::{ClusterFormat, UPGRADE_ADVICE};
 use quorate_core::start::Standing;
 use quorate_core::{Index, MemberIdentity, NodeId};
 use ring::signature::{ED25519, UnparsedPublicKey};
@@ -19,19 +19,10 @@ use super::link::Kind;
 use super::refusal::{Failure, Reason};
 use crate::identity::Identity;
 
+/// The oldest version of the peer protocol that a peer may speak.
+const PROTOCOL_MIN: u8 = 7;
 /// The newest version of the peer protocol, which covers the streams and the hello.
-const PROTOCOL: u8 = 7;
-
-/// What later versions of the protocol have added, each with the first version that has it.
-#[derive(Clone, Copy)]
-pub(super) enum Feature {
-    Reminders = 2,
-    Hashes = 3,
-    Times = 4,
-    Priorities = 5,
-    Queries = 6,
-    Demotions = 7,
-}
+const PROTOCOL_MAX: u8 = 7;
 
 /// The size limit for a hello. A legitimate peer's name, URLs and token are far smaller.
 const HELLO_BYTES_MAX: usize = 64 << 10;
@@ -58,14 +49,14 @@ pub(super) struct Hello {
     /// The name of the member being dialed. If a wrong URL leads to another member, that one
     /// refuses the connection, instead of letting it replace its working one to the sender.
     pub(super) to: Option<String>,
-    /// Encoded after the other fields. Members that know only format 1 neither send nor read it.
+    /// Encoded after the other fields. A probe or a rendezvous of 0.6.0 omits it.
     #[serde(skip)]
-    pub(super) extension: Option<Extension>,
-    /// Encoded after the extension, by initialized members from protocol version 7 on.
+    pub(super) extension: Extension,
+    /// Encoded after the extension, by initialized members.
     #[serde(skip)]
     pub(super) lineage: Option<Lineage>,
-    /// The last index that the sender knows to be committed. It follows the lineage, and releases
-    /// up to 0.6.0 neither send nor read it.
+    /// The last index that the sender knows to be committed. It follows the lineage, and 0.6.0
+    /// neither sends nor reads it.
     #[serde(skip)]
     pub(super) committed: Index,
     /// Encoded after that, and set by a forced survivor.
@@ -81,8 +72,7 @@ pub(super) struct Lineage {
     pub(super) replaces: Option<u64>,
 }
 
-/// The fields that were added to the hello to support membership changes. Their presence also shows
-/// that the sender accepts the separate stream for heartbeats and votes (see `link`).
+/// The fields of the hello that support membership changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Extension {
     pub(super) node: Option<NodeId>,
@@ -95,21 +85,21 @@ pub(super) struct Extension {
 }
 
 impl Hello {
-    pub(super) fn node(&self) -> Option<NodeId> {
-        self.extension.as_ref()?.node
+    pub(super) const fn node(&self) -> Option<NodeId> {
+        self.extension.node
     }
 
-    pub(super) fn is_joining(&self) -> bool {
-        matches!(&self.extension, Some(extension) if extension.is_joining)
+    pub(super) const fn is_joining(&self) -> bool {
+        self.extension.is_joining
     }
 
     fn encode(&self) -> postcard::Result<Vec<u8>> {
-        match (&self.extension, &self.lineage) {
-            (Some(extension), Some(lineage)) => {
+        let extension = &self.extension;
+        match &self.lineage {
+            Some(lineage) => {
                 postcard::to_allocvec(&(self, extension, lineage, self.committed, &self.standing))
             }
-            (Some(extension), None) => postcard::to_allocvec(&(self, extension)),
-            (None, _) => postcard::to_allocvec(self),
+            None => postcard::to_allocvec(&(self, extension)),
         }
     }
 }
@@ -122,19 +112,29 @@ pub(super) struct Versions {
 
 impl Versions {
     pub(super) const PROTOCOL: Self = Self {
-        lowest: 1,
-        highest: PROTOCOL,
+        lowest: PROTOCOL_MIN,
+        highest: PROTOCOL_MAX,
     };
     pub(super) const FORMATS: Self = Self {
-        lowest: ClusterFormat::V1.0,
+        lowest: ClusterFormat::MIN.0,
         highest: ClusterFormat::MAX.0,
     };
 
-    pub(super) fn check(self, description: &str, own: Self) -> Result<(), Failure> {
-        if self.lowest <= own.highest && own.lowest <= self.highest {
-            return Ok(());
+    /// Checks a peer's versions against all that this program supports. The refusal is also sent to
+    /// the peer, so its text must make sense in the logs of both.
+    fn check(self, description: &str, supported: Self) -> Result<(), Failure> {
+        if self.highest < supported.lowest {
+            let message = format!(
+                "a member that offers only {description} {} cannot run beside one that needs {}: \
+                 {UPGRADE_ADVICE}",
+                self.highest, supported.lowest
+            );
+            return Err(Failure::refused(Reason::Version, message));
         }
-        Err(self.mismatch(description, own))
+        if self.lowest > supported.highest {
+            return Err(self.mismatch(description, supported));
+        }
+        Ok(())
     }
 
     pub(super) fn mismatch(self, description: &str, own: Self) -> Failure {
@@ -254,7 +254,7 @@ fn parse(bytes: &[u8]) -> Result<Hello, Failure> {
         return Ok(hello);
     }
     let (extension, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
-    hello.extension = Some(extension);
+    hello.extension = extension;
     if rest.is_empty() {
         return Ok(hello);
     }
@@ -286,7 +286,7 @@ mod tests {
                 key: [2; 32],
             },
             to: Some("b".to_owned()),
-            extension: None,
+            extension: Extension::default(),
             lineage: None,
             committed: Default::default(),
             standing: None,
@@ -304,10 +304,16 @@ mod tests {
     fn versions_are_encoded_and_checked_first() {
         let bytes = postcard::to_allocvec(&hello()).expect("the value encodes");
         assert_eq!(parse(&bytes), Ok(hello()));
-        assert_eq!(bytes[..2], [1, PROTOCOL]);
+        assert_eq!(bytes[..2], [PROTOCOL_MIN, PROTOCOL_MAX]);
         // The version is checked first, because a later one may change the rest of the encoding.
-        assert_eq!(reason(&[PROTOCOL + 1, PROTOCOL + 2]), Some(Reason::Version));
-        assert_eq!(reason(&[PROTOCOL, PROTOCOL + 2]), Some(Reason::Malformed));
+        assert_eq!(
+            reason(&[PROTOCOL_MAX + 1, PROTOCOL_MAX + 2]),
+            Some(Reason::Version)
+        );
+        assert_eq!(
+            reason(&[PROTOCOL_MAX, PROTOCOL_MAX + 2]),
+            Some(Reason::Malformed)
+        );
         let mut other = hello();
         other.formats.highest += 1;
         other.formats.lowest = other.formats.highest;
@@ -317,20 +323,27 @@ mod tests {
     }
 
     #[test]
-    fn the_extension_is_invisible_to_a_format_1_decoder() {
-        let extended = Hello {
-            extension: Some(Extension::default()),
-            ..hello()
-        };
-        let bytes = extended.encode().expect("the value encodes");
-        assert_eq!(parse(&bytes), Ok(extended));
-        assert_eq!(postcard::from_bytes(&bytes), Ok(hello()));
+    fn the_hello_of_0_6_0_is_accepted_unless_it_is_pinned_below_format_5() {
+        let versions = |lowest, highest| Versions { lowest, highest };
+        for (formats, expected) in [
+            (versions(1, 5), None),
+            (versions(3, 5), None),
+            (versions(5, 5), None),
+            (versions(3, 4), Some(Reason::Version)),
+        ] {
+            let released = Hello {
+                protocol: versions(1, 7),
+                formats,
+                ..hello()
+            };
+            let bytes = released.encode().expect("the value encodes");
+            assert_eq!(reason(&bytes), expected, "{formats:?}");
+        }
     }
 
     #[test]
-    fn the_lineage_and_the_standing_are_invisible_to_earlier_decoders() {
+    fn the_standing_is_invisible_to_0_6_0() {
         let extended = Hello {
-            extension: Some(Extension::default()),
             lineage: Some(Lineage {
                 cluster_id: 2,
                 replaces: Some(1),
@@ -344,10 +357,6 @@ mod tests {
         assert_eq!(
             postcard::from_bytes(&bytes),
             Ok((hello(), Extension::default(), lineage))
-        );
-        assert_eq!(
-            postcard::from_bytes(&bytes),
-            Ok((hello(), Extension::default()))
         );
     }
 

@@ -74,11 +74,7 @@ async fn request_at(
         Proof::Certificate,
     )
     .await?;
-    let hello = hello::exchange(&connection, Role::Dialer, &own, &network.identity).await?;
-    if hello.extension.is_none() {
-        let message = "the member runs an older version; upgrade it first";
-        return Err(Failure::Lost(message.to_owned()));
-    }
+    hello::exchange(&connection, Role::Dialer, &own, &network.identity).await?;
     let mut stream = connection.accept_uni().await?;
     let bytes = stream.read_to_end(REPLY_BYTES_MAX).await;
     let bytes = bytes.map_err(|error| Failure::Lost(error.to_string()))?;

@@ -10,8 +10,7 @@
 //! | `s` | one per attempt, bidirectional | a snapshot and its replies |
 //!
 //! Streams are sent in that order of priority, so a large append on a slow link does not delay a
-//! heartbeat. An older release sends its hello without the *extension*, the fields that were added
-//! later. Such a peer does not know `p`, and gets those frames on `r`.
+//! heartbeat.
 //!
 //! Memory is bounded: an unread stream holds at most its window, a connection at most
 //! [`RECEIVE_BYTES`], and decoded messages hold permits until the driver takes them. The permits,
@@ -24,8 +23,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use quorate_core::codec::{self, HEADER_BYTES};
-use quorate_core::membership::{ClusterFormat, ClusterSecret, MembershipChange, MembershipMessage};
-use quorate_core::protocol::{MessageBody, PeerMessage};
+use quorate_core::membership::{ClusterFormat, ClusterSecret};
+use quorate_core::protocol::PeerMessage;
 use quorate_core::{Confirmation, DiskId, NodeId, hash_check};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -33,7 +32,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::diagnosis::PeerError;
-use super::hello::{Feature, Hello};
+use super::hello::Hello;
 use super::network::Network;
 use super::peer::Peer;
 use super::query::{self, QUERY_TIMEOUT};
@@ -123,11 +122,9 @@ pub(super) enum Control {
     Initialized {
         cluster: u128,
     },
-    /// Lets a member that missed the activation of format 2 verify vouchers.
+    /// Lets a member that missed the creation of the secret verify vouchers.
     Secret(ClusterSecret),
-    /// Only for peers that support [`Feature::Hashes`].
     Hashes(hash_check::Message),
-    /// Only for peers that support [`Feature::Times`].
     Times(Timeline),
 }
 
@@ -151,8 +148,6 @@ pub(super) struct Link {
     pub(super) challenge: u64,
     pub(super) cluster: OnceLock<u128>,
     pub(super) format_max: ClusterFormat,
-    is_extended: bool,
-    protocol_max: u8,
     pub(super) queries: Semaphore,
     /// The result of [`Self::rehearse_dials`].
     pub(super) rehearsal_error: Mutex<Option<PeerError>>,
@@ -197,8 +192,6 @@ impl Link {
             challenge,
             cluster: hello.cluster.map(OnceLock::from).unwrap_or_default(),
             format_max: ClusterFormat(hello.formats.highest),
-            is_extended: hello.extension.is_some(),
-            protocol_max: hello.protocol.highest,
             queries: Semaphore::new(QUERIES_MAX as usize),
             rehearsal_error: Mutex::default(),
             priority: channel(),
@@ -213,13 +206,8 @@ impl Link {
         (id.disk == self.disk && id.key == self.key).then_some(id.node)
     }
 
-    /// Whether the peer can decode this feature's frames. An older one would close the connection.
-    pub(super) const fn supports(&self, feature: Feature) -> bool {
-        self.protocol_max >= feature as u8
-    }
-
     fn channel(&self, kind: Kind) -> &Channel {
-        if kind == Kind::Priority && self.is_extended {
+        if kind == Kind::Priority {
             &self.priority
         } else {
             &self.raft
@@ -227,12 +215,6 @@ impl Link {
     }
 
     pub(super) fn send(&self, message: PeerMessage) {
-        if let PeerMessage::Raft(message) = &message
-            && let MessageBody::Membership(body) = &message.body
-            && required_feature(body).is_some_and(|it| !self.supports(it))
-        {
-            return;
-        }
         self.send_by(lane(&message), message);
     }
 
@@ -260,12 +242,11 @@ impl Link {
         is_queued
     }
 
-    /// Sends the cluster secret, if the peer is a listed member that understands it.
+    /// Sends the cluster secret, if the peer is a listed member.
     pub(super) fn share_secret(&self, secret: Option<ClusterSecret>) {
         let is_member = self.peer.is_listed() && self.node().is_some();
         if let Some(secret) = secret
             && is_member
-            && self.is_extended
         {
             self.control(Control::Secret(secret));
         }
@@ -301,9 +282,7 @@ impl Link {
         // Declared after `tasks`, so that it closes the connection before they are dropped.
         // Dropping a half-written stream would finish it as if it were complete.
         let _guard = CloseOnDrop(self.connection.clone());
-        if self.is_extended {
-            tasks.spawn(Arc::clone(&self).write_channel(Kind::Priority, PRIORITY_CONTROL));
-        }
+        tasks.spawn(Arc::clone(&self).write_channel(Kind::Priority, PRIORITY_CONTROL));
         tasks.spawn(Arc::clone(&self).write_channel(Kind::Raft, PRIORITY_RAFT));
         tasks.spawn(Arc::clone(&self).write_forwarded_messages());
         tasks.spawn(Arc::clone(&self).accept_uni_streams());
@@ -644,22 +623,6 @@ impl Link {
         self.peer.counts.received_bytes.inc_by(length as u64);
         self.deliver(message, permit);
         Ok(())
-    }
-}
-
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the rest need only a format"
-)]
-const fn required_feature(message: &MembershipMessage) -> Option<Feature> {
-    match message {
-        MembershipMessage::Reminder(_) => Some(Feature::Reminders),
-        MembershipMessage::Priority { .. } => Some(Feature::Priorities),
-        MembershipMessage::Request {
-            change: MembershipChange::Demote { .. },
-            ..
-        } => Some(Feature::Demotions),
-        _ => None,
     }
 }
 

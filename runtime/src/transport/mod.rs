@@ -62,7 +62,6 @@ use crate::times::timeline::Timeline;
 use crate::util::lock;
 use crate::util::runtime_thread::RuntimeThread;
 pub use diagnosis::{PeerError, PeerErrorKind};
-use hello::Feature;
 use isolation::Isolation;
 pub(crate) use join::JoinReply;
 use network::Network;
@@ -233,27 +232,20 @@ impl Transport {
         self.network.confirm(&to, &confirmation);
     }
 
-    pub(crate) fn supports_hashes(&self, node: NodeId) -> bool {
-        self.link_with(node, Feature::Hashes).is_some()
+    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+        self.network.link_to(node).is_some()
     }
 
-    /// Whether a member is connected, and too old to decode a forwarded demotion.
-    pub(crate) fn lacks_demotions(&self, node: NodeId) -> bool {
-        let link = self.network.link_to(node);
-        link.is_some_and(|it| !it.supports(Feature::Demotions))
-    }
-
-    /// Queues a message of the hash check, or drops it if the member is not connected or too old to
-    /// support it.
+    /// Queues a message of the hash check, or drops it if the member is not connected.
     pub(crate) fn send_hashes(&self, to: NodeId, message: hash_check::Message) {
-        if let Some(link) = self.link_with(to, Feature::Hashes) {
+        if let Some(link) = self.network.link_to(to) {
             link.control(link::Control::Hashes(message));
         }
     }
 
-    /// Queues a timeline. Returns `false` if the member is not connected or too old to support it.
+    /// Queues a timeline. Returns `false` if the member is not connected.
     pub(crate) fn send_times(&self, to: NodeId, timeline: Timeline) -> bool {
-        let Some(link) = self.link_with(to, Feature::Times) else {
+        let Some(link) = self.network.link_to(to) else {
             return false;
         };
         link.control(link::Control::Times(timeline));
@@ -342,10 +334,6 @@ impl Transport {
             // The timeout matters only for unresponsive peers; the others see the close at once.
             let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
         }
-    }
-
-    fn link_with(&self, to: NodeId, feature: Feature) -> Option<Arc<link::Link>> {
-        self.network.link_to(to).filter(|it| it.supports(feature))
     }
 
     fn spawn_all(&self) {

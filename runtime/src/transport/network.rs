@@ -102,7 +102,7 @@ impl Network {
             predecessor: options.predecessor,
             has_leader: AtomicBool::new(false),
             committed: AtomicU64::new(0),
-            format: AtomicU8::new(ClusterFormat::V1.0),
+            format: AtomicU8::new(ClusterFormat::MIN.0),
             format_max: options.format_max,
             initial_token: options.token,
             roster: Mutex::new(roster),
@@ -134,7 +134,9 @@ impl Network {
     }
 
     pub(super) fn formats(&self) -> Versions {
-        let lowest = self.format.load(Ordering::Relaxed);
+        // Also while an older format is active, since this member would activate `MIN` as leader.
+        let active = self.format.load(Ordering::Relaxed);
+        let lowest = active.max(ClusterFormat::MIN.0);
         let highest = self.format_max.0.max(lowest);
         Versions { lowest, highest }
     }
@@ -153,13 +155,13 @@ impl Network {
             cluster: cluster.map(|cluster| cluster.hash),
             sender: self.me.clone(),
             to: to.map(|peer| peer.name.clone()),
-            extension: Some(Extension {
+            extension: Extension {
                 node: id.map(|id| id.node),
                 to: to.and_then(Peer::node),
                 // Proves to a peer that missed our addition that we know the cluster secret.
                 voucher: secret.zip(id).map(|(secret, id)| voucher(secret, &id)),
                 is_joining: self.awaits_cluster && cluster.is_none(),
-            }),
+            },
             lineage: cluster.map(|cluster| Lineage {
                 cluster_id: cluster.bootstrap.cluster_id(),
                 replaces: predecessor.map(Predecessor::cluster_id),

@@ -73,15 +73,10 @@ impl Predecessor {
     }
 
     /// Records a hello from another cluster, and returns whether this one has replaced that.
-    pub(super) fn on_hello(&self, hello: &Hello, own_name: &str) -> bool {
+    pub(super) fn on_hello(&self, hello: &Hello) -> bool {
         let is_earlier = |id| self.former.iter().any(|(it, _)| it.replaced.contains(&id));
-        let is_sender = match hello.lineage {
-            Some(lineage) => {
-                lineage.cluster_id == self.cluster_id || is_earlier(lineage.cluster_id)
-            }
-            // Releases up to 0.4.0 send no ID.
-            None => hello.to.as_deref() == Some(own_name),
-        };
+        let is_sender = (hello.lineage)
+            .is_some_and(|it| it.cluster_id == self.cluster_id || is_earlier(it.cluster_id));
         if is_sender {
             *lock(&self.dialed_at) = Some(Instant::now());
         }
@@ -135,7 +130,7 @@ async fn greet(network: &Network, host: &str, address: SocketAddr) -> Option<Hel
     let own = Hello {
         token: STATUS_PREFIX.to_owned(),
         cluster: None,
-        extension: None,
+        extension: Default::default(),
         lineage: None,
         committed: Default::default(),
         standing: None,

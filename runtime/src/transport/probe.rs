@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::dial::resolve;
 use super::options::{Limits, PeerTls, PeerTlsOptions};
-use super::refusal::Failure;
+use super::refusal::{Failure, Reason};
 use super::rendezvous::Shared;
 use crate::error::StartError;
 
@@ -32,8 +32,10 @@ const PATIENCE: Duration = Duration::from_secs(6);
 /// The response at one URL.
 #[derive(Debug)]
 pub(crate) enum Response {
-    /// There was none, or one side has refused the other's certificate or version.
+    /// There was none, or one side has refused the other's certificate.
     Silence,
+    /// A member runs there, but one side has refused the other's version.
+    Incompatible,
     /// The URL leads to an address on which this process listens, so it was not dialed.
     Own,
     /// A [`StartingPort`](super::StartingPort).
@@ -43,7 +45,7 @@ pub(crate) enum Response {
         sender: MemberIdentity,
         /// `None` until the sender is in a cluster.
         token: Option<String>,
-        /// Releases up to 0.4.0 send none.
+        /// Likewise.
         cluster_id: Option<u64>,
         /// The ID of the cluster whose members are to stop.
         replaces: Option<u64>,
@@ -136,6 +138,9 @@ async fn greet(dialer: &Shared, host: &str, address: SocketAddr) -> Option<Respo
             replaces: hello.lineage.and_then(|it| it.replaces),
             committed: hello.committed,
         }),
+        Err(Failure::Refused(it) | Failure::RefusedByPeer(it)) if it.reason == Reason::Version => {
+            Some(Response::Incompatible)
+        }
         Err(failure) => (failure == Failure::starting()).then_some(Response::Starting),
     }
 }

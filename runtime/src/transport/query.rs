@@ -7,7 +7,6 @@ use quinn::{ReadToEndError, RecvStream, SendStream};
 use tokio::sync::oneshot;
 
 use super::Arrival;
-use super::hello::Feature;
 use super::link::{Kind, Link, PRIORITY_QUERY, QUERY_BYTES_MAX};
 
 /// Both sides give up after this long, so that a stuck member cannot use up a connection's streams.
@@ -28,9 +27,6 @@ pub enum MemberQueryError {
     /// There is no connection to the member.
     #[error("it is not connected")]
     NotConnected,
-    /// The member does not know queries.
-    #[error("it runs a release before 0.4.0")]
-    TooOld,
     /// Too many queries are in progress, or the member does not serve them now.
     #[error("it is starting, stopping or busy")]
     Unavailable,
@@ -43,9 +39,6 @@ pub enum MemberQueryError {
 }
 
 pub(super) async fn send(link: &Link, request: &[u8]) -> Result<Vec<u8>, MemberQueryError> {
-    if !link.supports(Feature::Queries) {
-        return Err(MemberQueryError::TooOld);
-    }
     let _permit = (link.queries.try_acquire()).or(Err(MemberQueryError::Unavailable))?;
     let opened = link.connection.open_bi().await;
     let (mut write, mut read) = opened.or(Err(MemberQueryError::NotConnected))?;

@@ -26,7 +26,7 @@ use super::diagnosis::{PeerError, no_response};
 use super::hello::{self, Hello, Role, Versions};
 use super::link::RECEIVE_BYTES;
 use super::options::{Limits, PeerTls, PeerTlsOptions};
-use super::refusal::{CODE_SHUTDOWN, Failure, Reason};
+use super::refusal::{CODE_SHUTDOWN, Failure};
 use super::tls::{Credentials, Proof};
 use super::{dial, endpoint, socket};
 use crate::error::StartError;
@@ -76,8 +76,8 @@ pub(super) struct Shared {
 pub enum PeerPhase {
     /// A [`Rendezvous`] with this status.
     Rendezvous(String),
-    /// A member that bootstraps with this token, or an older release that does not reveal it.
-    Bootstrapping(Option<String>),
+    /// A member that bootstraps with this token.
+    Bootstrapping(String),
     /// A member of a cluster.
     Initialized,
 }
@@ -252,7 +252,7 @@ impl Shared {
                 key: self.identity.public_key().expect("it was just generated"),
             },
             to: None,
-            extension: None,
+            extension: Default::default(),
             lineage: None,
             committed: Default::default(),
             standing: None,
@@ -337,18 +337,11 @@ impl Shared {
         address: SocketAddr,
     ) -> Result<(Connection, PeerPhase), Failure> {
         let connection = self.connect(host, address).await?;
-        let phase = match self.exchange(&connection).await {
-            Ok(hello) => match (status_in(&hello), hello.cluster) {
-                (Some(status), _) => PeerPhase::Rendezvous(status.to_owned()),
-                (None, Some(_)) => PeerPhase::Initialized,
-                (None, None) => PeerPhase::Bootstrapping(Some(hello.token)),
-            },
-            // An older release refuses our status as a wrong token, and closes the connection
-            // before its own hello has arrived here.
-            Err(Failure::RefusedByPeer(refusal)) if refusal.reason == Reason::Token => {
-                PeerPhase::Bootstrapping(None)
-            }
-            Err(failure) => return Err(failure),
+        let hello = self.exchange(&connection).await?;
+        let phase = match (status_in(&hello), hello.cluster) {
+            (Some(status), _) => PeerPhase::Rendezvous(status.to_owned()),
+            (None, Some(_)) => PeerPhase::Initialized,
+            (None, None) => PeerPhase::Bootstrapping(hello.token),
         };
         Ok((connection, phase))
     }

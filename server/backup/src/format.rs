@@ -20,8 +20,8 @@ const MAGIC: &[u8; 16] = b"quorate backup\n\0";
 /// The latest format version. A new kind of [`Record`] needs a higher one, so that an older
 /// program refuses it instead of restoring a part.
 pub const VERSION: u32 = 2;
-/// The version of a file without v3 state.
-const VERSION_V2_ONLY: u32 = 1;
+/// The oldest version that is read. Its records are among those of later ones.
+const VERSION_MIN: u32 = 1;
 
 /// etcdctl accepts a snapshot only if it is a multiple of this size followed by its SHA-256.
 const BLOCK_BYTES: u64 = 512;
@@ -125,15 +125,10 @@ impl From<io::Error> for Error {
 /// Encodes a backup lazily, in chunks of about 120 KiB.
 pub fn encode(
     header: Header,
-    records: impl Iterator<Item = Record>,
+    mut records: impl Iterator<Item = Record>,
 ) -> impl Iterator<Item = Vec<u8>> {
     const CHUNK_BYTES: usize = 120 << 10;
-    let mut records = records.peekable();
-    // A backup with v3 state starts with its revision. Any other gets the older version, so that
-    // older programs can read it.
-    let has_v3 = matches!(records.peek(), Some(Record::Revision(_)));
-    let version = if has_v3 { VERSION } else { VERSION_V2_ONLY };
-    let mut chunk = [MAGIC.as_slice(), &version.to_le_bytes()].concat();
+    let mut chunk = [MAGIC.as_slice(), &VERSION.to_le_bytes()].concat();
     put_frame(&mut chunk, &header);
     // The running checksum, or `None` once the last chunk has been returned.
     let mut unfinished = Some(Context::new(&SHA256));
@@ -198,7 +193,7 @@ impl<R: Read> Reader<R> {
         }
         complete?;
         match input.number()? {
-            VERSION_V2_ONLY..=VERSION => {}
+            VERSION_MIN..=VERSION => {}
             other => return Err(Error::Version(other)),
         }
         let header = input.frame()?.ok_or(Error::Corrupt("no header"))?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_core::membership::ClusterFormat;
+use quorate_core::membership::{ClusterFormat, UPGRADE_ADVICE};
 use quorate_core::store::{self, backup::INDEX_MAX};
 use quorate_runtime::PeerTlsOptions;
 use quorate_util::memory::default_quota;
@@ -237,16 +237,7 @@ impl Settings {
 
     pub(super) fn check(flags: &Flags, warnings: &mut Warnings) -> Result<Self, UsageError> {
         let cluster = Cluster::check(flags, warnings)?;
-        let formats = [1, 2, 3, 4, 5].map(ClusterFormat);
-        let cluster_format = flags.one_of("cluster-format", formats);
-        if cluster_format < ClusterFormat::V3 && !serves_v2(flags) {
-            return Err(UsageError::new(if flags.is_given("enable-v2") {
-                "--enable-v2=false leaves no API, because v3 needs --cluster-format 3"
-            } else {
-                "--enable-grpc-gateway=false turns v2 off, and v3 needs --cluster-format 3; add \
-                 --enable-v2"
-            }));
-        }
+        let cluster_format = flags.read("cluster-format", cluster_format)?;
         let client_memory_bytes = flags.read("client-memory-bytes", memory::client_bytes)?;
         let quota = flags.read("quota-backend-bytes", values::quota)?;
         let (heartbeat_interval, election_timeout) = timing(flags)?;
@@ -386,6 +377,17 @@ impl Settings {
             log_format: flags.one_of("log-format", formats),
             warnings: Vec::new(),
         })
+    }
+}
+
+fn cluster_format(text: &str) -> Result<ClusterFormat, String> {
+    let (min, max) = (ClusterFormat::MIN, ClusterFormat::MAX);
+    match text.parse().map(ClusterFormat) {
+        Ok(format) if format < min => Err(format!(
+            "this version needs format {min} or higher; {UPGRADE_ADVICE}"
+        )),
+        Ok(format) if format <= max => Ok(format),
+        Ok(_) | Err(_) => Err(format!("expected a format of at most {max}")),
     }
 }
 

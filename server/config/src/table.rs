@@ -227,9 +227,9 @@ const CLUSTERING: &[Flag] = &[
     flag(Own, "etcd-working-dir", "DIR", "",
         "The working directory that etcd had, if it differs. Unless --data-dir is absolute, \
          the data is kept there, as by etcd."),
-    flag(Own, "cluster-format", "1|2|3|4|5", "5",
-        "Highest cluster format to activate; v3 needs 3, and only a purge activates 4. A lower \
-         one keeps a rollback to an earlier release possible."),
+    flag(Own, "cluster-format", "N", "5",
+        "Highest cluster format to activate, from 5 up. That of the previous release keeps a \
+         rollback to it possible."),
     ignored("strict-reconfig-check", ""),
     ignored("pre-vote", ""),
 ];

@@ -32,7 +32,7 @@ const WATCH_HEARTBEAT: Duration = Duration::from_secs(1);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tells the members that a snapshot has been stored, for `doctor`. Errors are ignored: the file is
-/// complete anyway, and etcd and older members lack the route.
+/// complete anyway, and etcd lacks the route.
 pub(crate) async fn confirm_save(options: &Options) {
     let Ok(client) = Client::new(options).await else {
         return;

@@ -25,7 +25,7 @@ use crate::snapshot::input::Input;
 
 const KEYS_SHOWN: usize = 5;
 
-/// The time without progress. Members of 0.5.0 and earlier report none, and get it for everything.
+/// The time without progress.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 /// A count starts over if its member fails, or if users change meanwhile.

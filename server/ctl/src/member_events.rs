@@ -4,14 +4,13 @@ use std::fmt::Alignment;
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
-use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use unicode_width::UnicodeWidthStr as _;
 
-use crate::client::{Client, Request, Response};
+use crate::client::{Client, Request};
 use crate::columns::pad;
-use crate::error::{Error, Result, exit};
+use crate::error::Result;
 use crate::history::point::{Point, now_ms};
 use crate::options::Options;
 use crate::output::{self, errln, outln, printable};
@@ -50,7 +49,9 @@ struct Missing {
 
 impl Events {
     pub(crate) async fn run(self, options: &Options) -> Result<()> {
-        let mut all: Document = fetch(&Client::new(options).await?).await?.json()?;
+        let request = Request::get("/admin/events").timeout(COLLECTION_TIMEOUT);
+        let client = Client::new(options).await?;
+        let mut all: Document = client.send(request).await?.admin_json()?;
         if let Some(since_ms) = self.since_ms {
             all.events.retain(|it| it.time_ms >= since_ms);
         }
@@ -69,24 +70,6 @@ impl Events {
 fn parse_since(text: &str) -> std::result::Result<i64, &'static str> {
     let time = Point::parse(text).ok().and_then(|it| it.time(now_ms()));
     time.ok_or("expected a duration such as 2h, or a time such as 2026-01-31T14:05:00Z")
-}
-
-async fn fetch(client: &Client) -> Result<Response> {
-    let request = Request::get("/admin/events").timeout(COLLECTION_TIMEOUT);
-    let response = client.send(request.clone()).await?;
-    if response.status != StatusCode::NOT_FOUND {
-        return Ok(response);
-    }
-    // During an upgrade, another member may have the route.
-    for url in client.all_urls().await {
-        if let Ok(response) = client.send_to(&url, request.clone()).await
-            && response.status.is_success()
-        {
-            return Ok(response);
-        }
-    }
-    let message = "this command needs a quorate server that is newer than 0.4.0";
-    Err(Error::new(message).with_exit(exit::REQUEST_FAILED))
 }
 
 fn print(events: &[Event]) {

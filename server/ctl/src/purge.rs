@@ -33,13 +33,11 @@ pub(crate) struct Purge {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
 struct Preview {
     revision: String,
     /// History is removed in whole slices, so the last erased revision may be a later one.
     through: String,
     current: String,
-    raises_format: bool,
 }
 
 #[derive(Deserialize)]
@@ -124,9 +122,6 @@ fn confirm(preview: &Preview) -> Result<()> {
         errln!("That is more than requested, because history is stored and removed in slices.");
     }
     errln!("Those changes can then no longer be watched, listed or undone. Current values stay.");
-    if preview.raises_format {
-        errln!("This first purge activates cluster format 4, which earlier releases cannot run.");
-    }
     crate::options::confirm("Purge?", "purged")
 }
 

@@ -164,10 +164,10 @@ impl Response {
         decode(&self.body)
     }
 
-    /// Like [`Response::json`], for an `/admin` route that etcd and older releases lack.
+    /// Like [`Response::json`], for an `/admin` route that etcd lacks.
     pub(crate) fn admin_json<T: DeserializeOwned>(&self) -> Result<T> {
         if self.status == StatusCode::NOT_FOUND {
-            let message = "this command needs a quorate server that is newer than 0.2.0";
+            let message = "this command needs a server of quorate 0.6.0 or later";
             return Err(Error::new(message).with_exit(exit::REQUEST_FAILED));
         }
         self.json()

@@ -78,7 +78,7 @@ struct Collected {
 }
 
 /// Requests to a URL that several members share reach any of them, so one member has to collect
-/// their reports. A member that it cannot reach, or that is too old, keeps its direct result.
+/// their reports. A member that it cannot reach keeps its direct result.
 async fn query_shared_urls(client: &Client, survey: &mut Survey) {
     let members = Vec::from_iter(survey.reports.iter().map(|it| it.member.clone()));
     if !members.iter().any(|it| it.shares_url(&members)) {

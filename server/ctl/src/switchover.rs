@@ -23,7 +23,7 @@ use crate::survey;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const TOO_OLD: &str = "a demotion needs quorate 0.5.0 on all members";
+const TOO_OLD: &str = "a demotion needs a server of quorate 0.6.0 or later";
 const OVERTAKEN: &str = "another request has changed the members meanwhile";
 
 /// Member IDs.
@@ -119,7 +119,7 @@ impl Step {
         let response = client
             .send(client.members_request(Method::POST, &path))
             .await?;
-        // etcd and earlier releases take this for an addition that lacks its body.
+        // etcd takes this for an addition that lacks its body.
         if self == Self::Demote && response.status == StatusCode::UNSUPPORTED_MEDIA_TYPE {
             return Err(Error::new(TOO_OLD));
         }

@@ -152,8 +152,8 @@ async fn notify_members(
                 ("lostTimeline", "lost-timeline", lost),
                 ("alerts", "alerts", Some(alerts)),
             ] {
-                // An older member lacks the field. Each `PUT` is audited, so only changes are sent.
-                let is_outdated = (known.get(field)).is_some_and(|it| it.as_str() != value);
+                // Each `PUT` is audited, so only changes are sent.
+                let is_outdated = known[field].as_str() != value;
                 if is_outdated
                     && (member_list(client, url).await).is_some_and(|it| it.0 == cluster_id)
                 {

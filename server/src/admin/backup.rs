@@ -7,7 +7,6 @@ use http::header;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_backup::json::whole_number;
-use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Impairment;
 use quorate_core::store::backup::INDEX_MAX;
 use quorate_core::store::{Command, Operation};
@@ -121,24 +120,17 @@ pub(crate) async fn advance_index(
             "expected {{\"index\": N}} with N at most {LIMIT}"
         )));
     };
-    member.node.catch_up().await.map_err(unavailable)?;
-    if member
-        .node
-        .snapshot()
-        .await
-        .map_err(unavailable)?
-        .cluster_format()
-        < ClusterFormat::V2
-    {
-        let reason = "raising the index needs cluster format 2; upgrade all members first";
-        return Err(Failure::new(StatusCode::CONFLICT, reason));
-    }
     let command = Command {
         client: None,
         admitted: Some(permit.at()),
         operation: Operation::advance_index(V2Index(index)),
     };
     let response = member.node.propose(command).await.map_err(unavailable)?;
+    if response.header.revision < V2Index(index) {
+        // The entry has no effect in format 1, which a 0.6.0 leader keeps while a member is down.
+        let reason = "the cluster is still in format 1; start all members, or upgrade the leader";
+        return Err(Failure::new(StatusCode::CONFLICT, reason));
+    }
     let index = response.header.revision;
     Ok(reply::json(
         StatusCode::OK,

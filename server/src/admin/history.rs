@@ -321,7 +321,7 @@ fn unavailable(error: V3Error) -> Failure {
         V3Error::Request(error) => Failure::busy(format!("cannot read the history: {error}")),
         V3Error::Rejected(_) => Failure::new(
             StatusCode::CONFLICT,
-            "revisions need cluster format 3; upgrade all members first",
+            "v3 is not active yet; start all members, or upgrade the leader",
         ),
     }
 }

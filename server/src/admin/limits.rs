@@ -134,7 +134,7 @@ async fn change(
     let failed = |error| Failure::busy(format!("cannot change the rule: {error}"));
     node.catch_up().await.map_err(failed)?;
     node.v3_ready().await.map_err(|error| {
-        let message = format!("rules need cluster format 3, so upgrade every member: {error}");
+        let message = format!("rules need v3, which is not active yet: {error}");
         Failure::new(StatusCode::CONFLICT, message)
     })?;
     let _turn = node.auth_turn().await.map_err(failed)?;

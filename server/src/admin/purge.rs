@@ -1,17 +1,14 @@
 //! `/admin/purge`: `GET` previews a purge and `POST` commits it. Each member then works by itself,
 //! and reports its progress in `/admin/status`.
 //!
-//! A purge raises an older cluster to format 4. It can reach beyond the requested revision, because
-//! history is deleted in whole slices. The preview reports that as `through`, for a `POST` to
-//! confirm.
+//! A purge can reach beyond the requested revision, because history is deleted in whole slices. The
+//! preview reports that as `through`, for a `POST` to confirm.
 
 use http::request::Parts;
 use http::{Method, StatusCode};
 use quorate_backup::json::whole_number;
-use quorate_core::membership::{ClusterFormat, MembershipChange, MembershipError};
-use quorate_core::store::Refusal;
+use quorate_core::RequestError;
 use quorate_core::store::v3::{Error, Request};
-use quorate_core::{NodeId, RequestError};
 use quorate_runtime::{Node, V3Error};
 use serde_json::{Value, json};
 use tracing::info;
@@ -52,23 +49,19 @@ pub(crate) async fn serve(
     refuse_during_move(permit.auth())?;
     node.v3_ready().await.map_err(rejected)?;
     let current = node.v3_header().revision;
-    // A bad request must not raise the cluster format, which is irreversible.
     let revision = check_revision(wanted.as_ref(), current)?;
-    let raises_format = node.membership().format() < ClusterFormat::V4;
     let document = if head.method == Method::GET {
         let extent = node.purge_extent(revision).await;
         json!({
             "revision": revision.to_string(),
             "through": extent.map_err(unavailable)?.to_string(),
             "current": current.to_string(),
-            "raisesFormat": raises_format,
+            // The quoratectl of 0.6.0 requires this field.
+            "raisesFormat": false,
         })
     } else {
         if let Some(confirmed) = confirmed {
             check_extent(node, revision, confirmed).await?;
-        }
-        if raises_format {
-            raise_format(node).await?;
         }
         let purged = node.v3(Request::Purge(revision).into(), Some(permit.at()));
         purged.await.map_err(rejected)?;
@@ -120,40 +113,12 @@ async fn check_extent(node: &Node, revision: i64, confirmed: i64) -> Result<(), 
     Err(Failure::new(StatusCode::CONFLICT, message))
 }
 
-async fn raise_format(node: &Node) -> Result<(), Failure> {
-    let format = ClusterFormat::V4;
-    let change = MembershipChange::RaiseFormat { format };
-    let Err(error) = node.change_membership(change).await else {
-        return Ok(());
-    };
-    if let RequestError::Store { error, .. } = &error
-        && let Refusal::Membership(MembershipError::FormatUnsupported { members }) = &error.reason
-    {
-        let membership = node.membership();
-        let name = |&id: &NodeId| {
-            let member = membership.members().get(&id);
-            let identity = member.and_then(|it| it.identity.as_ref());
-            identity.map_or_else(|| id.to_string(), |it| it.name.clone())
-        };
-        let names: Vec<_> = members.iter().map(name).collect();
-        return Err(conflict(&format!(
-            "it is not offered by {}. Upgrade, start or remove each such member, and run it \
-             without --cluster-format",
-            names.join(", ")
-        )));
-    }
-    Err(unavailable(error))
-}
-
-fn conflict(advice: &str) -> Failure {
-    let message = format!("nothing was purged: a purge needs cluster format 4, but {advice}");
-    Failure::new(StatusCode::CONFLICT, message)
-}
-
 fn rejected(error: V3Error) -> Failure {
     match error {
         V3Error::Rejected(Error::NotCapable) => {
-            conflict("an older one is active. Upgrade all members, and unset --cluster-format")
+            let message = "nothing was purged: the cluster has not activated format 5 yet; start \
+                           all members, or upgrade the leader";
+            Failure::new(StatusCode::CONFLICT, message)
         }
         V3Error::Rejected(Error::ResultLost) | V3Error::Request(RequestError::Dropped) => {
             Failure::busy(UNKNOWN_OUTCOME)

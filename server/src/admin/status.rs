@@ -83,7 +83,7 @@ pub(super) async fn describe(
         directory_lost: node.impairment() == Some(Impairment::DirectoryLost),
         snapshot_unreadable: diagnostics.is_snapshot_unreadable,
         format: format.0,
-        format_max: diagnostics.format_max.automatic().max(format).0,
+        format_max: diagnostics.format_max.max(format).0,
         keys: view.counts.0,
         data_bytes: disk.wal_bytes + disk.table_bytes + disk.history_bytes,
         disk_free_bytes: disk.available_bytes,

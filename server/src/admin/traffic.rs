@@ -16,9 +16,6 @@ use crate::http::reply::{self, Failure, Reply};
 use crate::member::Member;
 use crate::usage::{FRAME, Interval, KEPT, Latencies};
 
-/// Where a member of 0.3.0 collects the totals, on the peer URLs.
-pub(crate) const PEER_PATH: &str = "/traffic";
-
 /// One member's last ten minutes, oldest first.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Series {
@@ -52,11 +49,6 @@ pub(super) async fn sample_delayed_calls(member: &Member) {
         samples.retain(|(at, _)| at.elapsed() < KEPT + FRAME);
         samples.push((Instant::now(), rules.iter().map(|it| it.delayed).sum()));
     });
-}
-
-pub(crate) fn for_peers(member: &Member) -> Reply {
-    let intervals = json!(member.monitoring.activity.intervals());
-    reply::json(StatusCode::OK, intervals.to_string())
 }
 
 pub(crate) async fn serve(member: &Member, head: &Parts) -> Reply {

@@ -60,9 +60,8 @@ pub(super) struct InitialMember {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Report {
     Holds(EtcdCopy),
-    /// The member has begun to bootstrap with the copy that has this checksum. An older release
-    /// does not report the checksum.
-    Bootstrapping(Option<String>),
+    /// The member has begun to bootstrap with the copy that has this checksum.
+    Bootstrapping(String),
     /// The member belongs to a running cluster.
     Initialized,
 }
@@ -192,7 +191,7 @@ pub(super) fn decide(me: u64, held: &EtcdCopy, reports: &Reports) -> Next {
             // Had this member taken part in that cluster, it would have a bootstrap record.
             Some(Report::Initialized) => return Next::TooLate(id),
             Some(Report::Bootstrapping(checksum)) => {
-                if checksum.as_ref().is_none_or(|it| *it == held.checksum()) {
+                if *checksum == held.checksum() {
                     is_peer_bootstrapping = true;
                 } else {
                     let reason = "that member is already bootstrapping with other data";

@@ -296,7 +296,7 @@ fn decode(id: u64, url: &str, phase: PeerPhase) -> Result<Response, String> {
         (Report::Holds(holds.copy), wants)
     } else if let PeerPhase::Bootstrapping(token) = phase {
         // A restore appends its checksum to the token.
-        let checksum = token.map(|it| it.rsplit('\0').next().unwrap_or_default().to_owned());
+        let checksum = token.rsplit('\0').next().unwrap_or_default().to_owned();
         (Report::Bootstrapping(checksum), None)
     } else {
         (Report::Initialized, None)

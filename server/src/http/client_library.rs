@@ -2,7 +2,7 @@
 //! member that cannot serve them returns an error, so that they try another member. An unknown
 //! client is assumed not to retry, because an error may end its watch for good.
 
-use http::header::{ACCEPT, HeaderMap, HeaderValue, USER_AGENT, VIA};
+use http::header::{ACCEPT, HeaderMap, HeaderValue, USER_AGENT};
 use quorate_client::headers::FAILOVER;
 use quorate_core::Failover;
 
@@ -50,13 +50,7 @@ pub(crate) fn needs_broken_connection(headers: &HeaderMap) -> bool {
 
 /// The class that the client or a proxy has asked for.
 fn requested(headers: &HeaderMap) -> Option<Failover> {
-    let Some(class) = headers.get(FAILOVER) else {
-        // Proxies of 0.2.0 and earlier try the other members, but do not send the header.
-        let mut vias = headers.get_all(VIA).iter();
-        let is_proxy = vias.any(|it| it.as_bytes().starts_with(b"1.1 quorate-"));
-        return is_proxy.then_some(Failover::Delayed);
-    };
-    match class.as_bytes() {
+    match headers.get(FAILOVER)?.as_bytes() {
         b"immediate" => Some(Failover::Immediate),
         b"delayed" => Some(Failover::Delayed),
         b"last-resort" => Some(Failover::LastResort),
@@ -78,8 +72,7 @@ mod tests {
     fn only_known_libraries_are_sent_away_early() {
         let agent = |name| ("user-agent", name);
         let version = ("client-api-version", "3.5");
-        let cases: [(&[_], _, _); 11] = [
-            (&[("via", "1.1 quorate-00ff")], Delayed, Delayed),
+        let cases: [(&[_], _, _); 10] = [
             (&[], LastResort, LastResort),
             (&[agent("grpc-go/1.59.0"), version], Immediate, LastResort),
             (&[agent("grpc-go/1.59.0")], LastResort, LastResort),

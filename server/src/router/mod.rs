@@ -19,7 +19,7 @@ use quorate_util::task::spawn;
 use tokio::sync::SetOnce;
 use tokio::time::{timeout, timeout_at};
 
-use crate::admin::{health, metrics, queries, rehearsal, sampler, top, traffic};
+use crate::admin::{health, metrics, queries, rehearsal, sampler, top};
 use crate::admission::Budget;
 use crate::config::Settings;
 use crate::http::body_reader::{ByteBody, pass_over};
@@ -289,10 +289,9 @@ impl Router {
                 },
                 Audience::Peers(_),
             ) => {
-                let versions = || version::Versions::of(&member.node, enabled.version);
+                let versions = || version::Versions::of(enabled.version);
                 reply::signed(match head.uri.path() {
                     "/version" => versions().serve(&head.method),
-                    traffic::PEER_PATH => traffic::for_peers(member),
                     _ => Box::pin(members::serve_peer(member, &head)).await,
                 })
             }
@@ -396,7 +395,7 @@ impl Audience {
                 let first = path.split('/').nth(1).unwrap_or_default();
                 matches!(path, "/metrics" | "/health") || matches!(first, "livez" | "readyz")
             }
-            Self::Peers(_) => matches!(path, "/members" | "/version" | traffic::PEER_PATH),
+            Self::Peers(_) => matches!(path, "/members" | "/version"),
         }
     }
 }

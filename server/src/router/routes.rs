@@ -142,7 +142,7 @@ impl Member {
             b"/v2/stats/store" => Ok(stats::serve_store(self, &head.method).await),
             b"/v2/stats/leader" => Ok(stats::serve_leader(self, &head.method).await),
             b"/new" => Ok(token::handle(self, head, timer).await),
-            b"/version" => Ok(Versions::of(&self.node, enabled.version).serve(&head.method)),
+            b"/version" => Ok(Versions::of(enabled.version).serve(&head.method)),
             b"/health" => Ok(self.probe(head).await),
             b"/metrics" => Ok(metrics::serve(self, head, &self.process.scraper).await),
             b"/admin/status" => Box::pin(cluster_health::statuses(self, head, enabled.v2)).await,

@@ -43,7 +43,7 @@ impl Starting {
         Self {
             responds_from: Instant::now() + ORDINARY_START,
             access: AccessPolicy::new(settings.cors.clone(), settings.host_whitelist.clone()),
-            versions: Versions::in_format(settings.cluster_format, settings.v3.etcd_version),
+            versions: Versions::of(settings.v3.etcd_version),
             node: OnceLock::new(),
             registry: Arc::new(registry),
             process: Arc::new(process),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use quorate_core::NodeId;
 use quorate_core::replica::Impairment;
 use quorate_health::status::{MemberTrust, Obstacle, StuckClient};
-use quorate_runtime::internal::{BackupKind, Diagnostics, forced_from};
+use quorate_runtime::internal::{BackupKind, forced_from};
 use quorate_runtime::{Node, PeerTls, View};
 use quorate_storage::layout::WAL;
 use quorate_util::addresses::listens_at;
@@ -113,21 +113,9 @@ impl HealthInputs {
     }
 
     /// Why this member refuses to demote any member, if it does.
-    pub(crate) fn demotion_obstacle(&self, diagnostics: &Diagnostics) -> Option<String> {
-        if self.is_in_statefulset {
-            return Some(
-                "with --statefulset all members vote, or a rollout would never end".into(),
-            );
-        }
-        // Any of them may become the leader while the request is pending.
-        let older = diagnostics.peers.values().filter(|it| it.lacks_demotions);
-        let names = Vec::from_iter(older.map(|it| it.name.as_str()));
-        (!names.is_empty()).then(|| {
-            format!(
-                "a demotion needs quorate 0.5.0; upgrade {}",
-                names.join(", ")
-            )
-        })
+    pub(crate) fn demotion_obstacle(&self) -> Option<String> {
+        let reason = "with --statefulset all members vote, or a rollout would never end";
+        self.is_in_statefulset.then(|| reason.to_owned())
     }
 
     pub(crate) fn stuck_clients(&self, view: &View, now: Instant) -> Vec<StuckClient> {

@@ -103,17 +103,6 @@ scenario('shows members, traffic and keys without the v2 API', async ({ page, db
   await ui.sees('No keys');
 }, { flags: ['--enable-v2=false'] });
 
-scenario('shows keys once v3 becomes active', async ({ db, ui }) => {
-  await db.v2('PUT', '/key?value=stored');
-  await ui.open('cluster');
-  await ui.sees(db.name, ui.region('Leader'));
-  await ui.open('keys?key=/key');
-  await ui.sees('The v3 API is not active yet');
-  await db.kill();
-  await db.start();
-  await ui.sees('stored');
-}, { flags: ['--cluster-format', '2'] });
-
 scenario('serves its files under a strict policy, unless disabled', async ({ db }) => {
   const { url, headers } = await fetch(`${db.url}/ui`);
   assert.equal(url, `${db.url}/ui/`);

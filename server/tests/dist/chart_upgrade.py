@@ -47,9 +47,7 @@ def finish(release, old, members):
 
 def install_the_released_chart(release):
     image = release.kubernetes.old_image or release.kubernetes.image
-    # A later case rolls back to this image, which must still be able to open the volumes.
-    values = f"image.tag={image.name.split(':')[1]}", "flags.cluster-format=4"
-    release.helm(*values, chart=released_chart())
+    release.helm(f"image.tag={image.name.split(':')[1]}", chart=released_chart())
     release.start_writers()
     release.settle(3)
 

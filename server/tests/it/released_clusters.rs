@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::support::cluster::{Cluster, write_via_member};
 use crate::support::files::unpack;
+use crate::support::v3;
 use crate::support::wait::unless_unavailable;
 
 const ROLES: [&str; 3] = ["leader", "follower", "lagging"];
@@ -44,6 +45,18 @@ async fn resumes_with_a_pending_removal() {
         let mut cluster = unpack_cluster("0c427947-cluster-3-removal");
         started.iter().for_each(|&member| cluster.run(member));
         check_keys(&cluster, &[LEADER, FOLLOWER]).await;
+        cluster.wait_for_equal_state(&[LEADER, FOLLOWER]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_member_of_an_old_format_can_be_forced_to_start_alone() {
+    for archive in ["db3e498-cluster-1", "0c427947-cluster-3"] {
+        let mut cluster = unpack_cluster(archive);
+        cluster.run_with(FOLLOWER, &["--force-new-cluster"]);
+        check_keys(&cluster, &[FOLLOWER]).await;
+        let index = cluster.get(FOLLOWER, "/v2/keys/shared").await.index();
+        assert!(index > 1_000_000_000, "{archive}: {index}");
     }
 }
 
@@ -58,8 +71,7 @@ async fn check_every_majority(archive: &str) {
         late.into_iter().for_each(|member| cluster.run(member));
         check_keys(&cluster, &ALL).await;
         for member in ALL {
-            let is_latest = async || cluster.active_format(member).await == ClusterFormat::LATEST.0;
-            cluster.eventually("the latest format", is_latest).await;
+            cluster.wait_for_format(member, ClusterFormat::MAX.0).await;
         }
         cluster.wait_for_equal_state(&ALL).await;
     }
@@ -80,7 +92,7 @@ fn unpack_cluster(archive: &str) -> Cluster {
     cluster
 }
 
-/// Each of `members` serves the acknowledged keys, and takes a write.
+/// Each of `members` serves the acknowledged keys, has left the old format, and takes writes.
 async fn check_keys(cluster: &Cluster, members: &[usize]) {
     for &member in members {
         cluster.wait_for_health(member).await;
@@ -90,5 +102,12 @@ async fn check_keys(cluster: &Cluster, members: &[usize]) {
             assert_eq!(cluster.until("a read", read).await.field("value"), key);
         }
         write_via_member(cluster, member, "new").await;
+        // The activation precedes every write, even if a member is missing.
+        assert!(cluster.active_format(member).await >= ClusterFormat::MIN.0);
+        let client = v3::connect(cluster.addresses()[member]);
+        let put = || async { client.put(v3::put_request("v3", "new")).await.ok() };
+        cluster.until("a v3 write", put).await;
+        let majority = v3::get(&client, "/majority").await.expect("the key exists");
+        assert_eq!(majority.value, "majority");
     }
 }

@@ -181,6 +181,7 @@ async fn check_v3(address: SocketAddr, v2: &mut Client, was_written_without_v3: 
             assert_eq!(kv.lease, 0);
         }
     }
+    v3::put(&client, "written-by-v3", "1").await;
     let client = v3::connect_as_user(address, "first").await;
     assert!(v3::get(&client, "/first/swapped").await.is_some());
     let denied = client.range(v3::range_request("/second/swapped", "")).await;

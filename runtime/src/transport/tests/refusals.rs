@@ -4,7 +4,9 @@ use std::net::Ipv4Addr;
 
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint};
-use quorate_core::membership::{ClusterFormat, ClusterSecret, PeerDirectory, PeerId};
+use quorate_core::membership::{
+    ClusterFormat, ClusterSecret, PeerDirectory, PeerId, UPGRADE_ADVICE,
+};
 
 use super::*;
 use crate::transport::admission::voucher;
@@ -29,7 +31,7 @@ impl RawClient {
         let identity = Identity::generate();
         let mut hello = target.transport().network.hello(None);
         hello.to = Some("a".to_owned());
-        hello.extension = None;
+        hello.extension = Extension::default();
         hello.sender = initial_member("b", &identity, "http://127.0.0.1:1".to_owned());
         hello.run += 1;
         hello.cluster = None;
@@ -110,7 +112,7 @@ async fn a_valid_hello_is_accepted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_hello_is_refused_with_its_reason() {
     type Change = fn(&mut Hello, &Member);
-    let cases: [(&str, &str, Change); 8] = [
+    let cases: [(&str, &str, Change); 10] = [
         ("token", "--initial-cluster-token", |hello, _| {
             hello.token = "other".to_owned();
         }),
@@ -135,9 +137,15 @@ async fn a_wrong_hello_is_refused_with_its_reason() {
         ("identity", "also named a", |hello, _| {
             hello.sender.name = "a".to_owned();
         }),
-        ("version", "upgrade the older member", |hello, a| {
-            hello.formats.highest = 1;
-            a.transport().set_state(ClusterFormat::V2, true);
+        ("version", UPGRADE_ADVICE, |hello, _| {
+            (hello.protocol.lowest, hello.protocol.highest) = (1, 6);
+        }),
+        ("version", UPGRADE_ADVICE, |hello, _| {
+            (hello.formats.lowest, hello.formats.highest) = (3, 4);
+        }),
+        ("version", "upgrade the older member", |_, a| {
+            let newer = ClusterFormat(ClusterFormat::MAX.0 + 1);
+            a.transport().set_state(newer, true);
         }),
     ];
     for (reason, part, change) in cases {
@@ -173,7 +181,7 @@ async fn garbage_for_a_hello_is_refused() {
     let ([mut a, mut c], record) = connected_pair().await;
     let raw_client = RawClient::new(&a);
     let too_long = [Kind::Hello.byte(), 0xff, 0xff, 0xff, 0xff, 1, 2, 3];
-    let undecodable = [&[Kind::Hello.byte(), 4, 0, 0, 0, 1, 1, 1, 1][..], &[0; 64]].concat();
+    let undecodable = [&[Kind::Hello.byte(), 4, 0, 0, 0, 7, 7, 1, 1][..], &[0; 64]].concat();
     let cases: [&[u8]; 5] = [b"", b"GET / HTTP/1.1\r\n", b"h", &too_long, &undecodable];
     for (count, bytes) in (1..).zip(cases) {
         let connection = raw_client.open(&a).await;
@@ -451,11 +459,11 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
     let own = PeerId::new(node, &raw_client.hello.sender);
     let mut exchange_hello = async |voucher| {
         let node = Some(node);
-        raw_client.hello.extension = Some(Extension {
+        raw_client.hello.extension = Extension {
             node,
             voucher,
             ..Extension::default()
-        });
+        };
         raw_client.exchange_hello(&a).await.0
     };
     let wrong_secret = voucher(ClusterSecret([8; 32]), &own);
@@ -467,32 +475,16 @@ async fn an_unknown_member_needs_a_voucher_for_its_own_key() {
         assert!(reason.contains("not a member"), "{reason}");
     }
     let valid = Some(voucher(secret, &own));
-    a.transport().set_state(ClusterFormat::V1, true);
+    a.transport().set_state(ClusterFormat::MIN, true);
     close_message(&exchange_hello(valid.clone()).await).await;
     assert!(
         a.transport().network.roster().get(node).is_none(),
         "it has a leader"
     );
-    a.transport().set_state(ClusterFormat::V1, false);
+    a.transport().set_state(ClusterFormat::MIN, false);
     let connection = exchange_hello(valid).await;
     a.next(|it| matches!(it, Arrival::Connected { peer, .. } if peer == node).then_some(()))
         .await;
     drop(connection);
     until(|| a.transport().network.roster().get(node).is_none()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_peer_without_the_extension_gets_control_messages_on_the_raft_stream() {
-    let ([a, mut c], record) = connected_pair().await;
-    c.stop().await;
-    let mut old = RawClient::new(&a);
-    old.identity = (*c.identity).clone();
-    old.hello.sender = c.me();
-    let (connection, _) = old.exchange_hello(&a).await;
-    let mut stream = connection.accept_uni().await.expect("a stream");
-    a.send(id(&record, &c), 7);
-    let expected = [vec![b'r'], quorate_core::codec::encode_message(&message(7))].concat();
-    let mut received = vec![0; expected.len()];
-    let read = timeout(TIMEOUT, stream.read_exact(&mut received)).await;
-    assert_eq!((read, received), (Ok(Ok(())), expected));
 }

@@ -79,7 +79,13 @@ fn unusable_settings_are_refused() {
         "--auth-token=x: expected simple or jwt",
     );
     check_refused(
-        &["--enable-v2=false", "--cluster-format=2"],
-        "--enable-v2=false leaves no API, because v3 needs --cluster-format 3",
+        &["--cluster-format=4"],
+        "--cluster-format=4: this version needs format 5 or higher; first upgrade all members to \
+         0.6.0, one at a time, and remove --cluster-format; or stop all members, and start the \
+         newest version on their data directories without that flag",
+    );
+    check_refused(
+        &["--cluster-format=6"],
+        "--cluster-format=6: expected a format of at most 5",
     );
 }

@@ -84,13 +84,10 @@ impl Members {
         if status["remainingSeconds"].as_u64() < Some(RENEW_BELOW.as_secs()) {
             self.0.send_to(url, put()).await?.success()?;
         }
-        let is_outdated = match status.get("restorableAgeSeconds").map(Value::as_u64) {
-            // An older member does not track the age.
-            None => false,
-            Some(known) => match known.zip(age) {
-                Some((known, age)) => known.abs_diff(age) > AGE_ERROR_MAX,
-                None => known != age,
-            },
+        let known = status["restorableAgeSeconds"].as_u64();
+        let is_outdated = match known.zip(age) {
+            Some((known, age)) => known.abs_diff(age) > AGE_ERROR_MAX,
+            None => known != age,
         };
         if is_outdated {
             let age = age.map_or_else(|| "none".to_owned(), |it| it.to_string());

@@ -315,8 +315,7 @@ fn revoke(directory: &mut Directory, names: &[String]) -> Result<Report> {
     let count = counted(issued::revoke(directory, named)?, "certificate");
     let text = format!(
         "Revoked {count}. Each member refuses them, and closes their connections, once it has its \
-         new files.\nCopy a folder with new keys first. A member of 0.5.0 or earlier also needs a \
-         restart."
+         new files.\nCopy a folder with new keys first."
     );
     finish(directory, Purpose::Revoke, text)
 }

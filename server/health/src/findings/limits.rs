@@ -22,17 +22,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let statuses = survey.running().map(|(_, status)| status);
     let newest = statuses.max_by_key(|it| (!it.limits.is_empty(), it.applied));
     let rules = newest.iter().flat_map(|status| &status.limits);
-    let mut findings = Vec::from_iter(rules.clone().filter_map(nearly_full));
-    let has_rules = rules.clone().next().is_some();
-    for (member, status) in survey.running() {
-        // Detect a release that is too old to enforce rules: it reports neither rules nor load.
-        // Missing rules alone could just mean that the member lags.
-        if has_rules && status.load.is_none() && status.limits.is_empty() {
-            let cause = format!("{} enforces no quota or rate", member.label());
-            let fix = Advice::Upgrade.with("upgrade it to this version of quorate");
-            findings.push(Finding::warning("limits", cause, fix).about(member));
-        }
-    }
+    let mut findings = Vec::from_iter(rules.filter_map(nearly_full));
     for report in &survey.reports {
         let rules = report.status().into_iter().flat_map(|it| &it.limits);
         let refused = recent(report, REFUSED_BY_RATES);

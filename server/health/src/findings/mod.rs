@@ -78,7 +78,6 @@ pub fn notes(survey: &Survey, findings: &[Finding]) -> Vec<Note> {
     notes.extend(crashes::notes(survey));
     notes.extend(limits::notes(survey));
     notes.extend(settings::notes(survey));
-    notes.extend(trust::notes(survey));
     notes.extend(deployment::notes(survey));
     notes.extend(cluster::notes(survey));
     notes

@@ -375,7 +375,7 @@ fn best_copy(
         let alternative = survivor.map(|(member, _)| {
             format!(
                 ". Or accept the loss of the writes that only the backup has, and {}. Old members \
-                 then stop by themselves once they reach it, if all run 0.5.0 or later",
+                 then stop by themselves once they reach it",
                 force_step(survey, member)
             )
         });
@@ -395,12 +395,9 @@ fn best_copy(
         (Some(_), Some(_)) => "",
     };
     let (_, status) = survey.running().find(|(it, _)| it.id == member.id)?;
-    // Earlier releases report neither field.
-    let is_current = status.old_cluster_runs.is_some();
     let silence = match status.leader_silence_seconds {
         Some(seconds) => format!("for {}", duration(seconds)),
-        None if is_current => "since its start".to_owned(),
-        None => "recently".to_owned(),
+        None => "since its start".to_owned(),
     };
     let cause = format!(
         "{name} has the most complete log: {logs}{unchecked}. It has not heard from a leader \
@@ -415,11 +412,7 @@ fn best_copy(
 }
 
 fn force_step(survey: &Survey, member: &Member) -> String {
-    // Releases that do not report this field would refuse the flag.
-    let mut running = survey.running();
-    let is_current =
-        running.any(|(it, status)| it.id == member.id && status.old_cluster_runs.is_some());
-    let id = survey.cluster_id().filter(|_| is_current);
+    let id = survey.cluster_id();
     format!(
         "stop all members and start {} with --force-new-cluster{}",
         member.label(),

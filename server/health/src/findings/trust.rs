@@ -6,7 +6,7 @@ use std::path::Path;
 use quorate_tls::PemFile;
 use quorate_util::text::counted;
 
-use super::finding::{Advice, Finding, Note};
+use super::finding::{Advice, Finding};
 use super::settings::difference;
 use super::survey::{Member, Survey};
 use crate::status::{MemberStatus, Trust};
@@ -42,22 +42,6 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
             .filter_map(|(member, status)| partial_copy(member, status)),
     );
     findings
-}
-
-pub(super) fn notes(survey: &Survey) -> Option<Note> {
-    let older = survey.running().filter(|(member, status)| {
-        let mut urls = member.client_urls.iter().chain(&member.peer_urls);
-        // A public status, which omits the fingerprints, omits this field too.
-        let is_complete = status.client_certificates_required.is_some();
-        is_complete && status.trust.is_none() && urls.any(|it| it.starts_with("https:"))
-    });
-    let names = Vec::from_iter(older.map(|(member, _)| member.label()));
-    let message = format!(
-        "the CAs and revocation lists of {} were not compared, because 0.5.0 and earlier do not \
-         report them; compare those files yourself",
-        names.join(", ")
-    );
-    (!names.is_empty()).then(|| Note::new("trust", message))
 }
 
 /// Compares a client's `--cacert` and `--cert` with the members, to find files that have reached

@@ -41,7 +41,7 @@ pub struct MemberStatus {
     pub directory_lost: bool,
     /// The active cluster format.
     pub format: u8,
-    /// The highest cluster format this member offers. Format 4 counts only once it is active.
+    /// The highest cluster format this member offers.
     pub format_max: u8,
     /// The number of keys and directories.
     pub keys: usize,

@@ -381,7 +381,7 @@ impl Swap {
         for peer in members_to_query(id, &member.held, &member.reports).into_keys() {
             let current = self.members.get(&peer).map(|peer| {
                 if peer.is_bootstrapping {
-                    Report::Bootstrapping(Some(peer.held.checksum()))
+                    Report::Bootstrapping(peer.held.checksum())
                 } else {
                     Report::Holds(peer.held.clone())
                 }

@@ -71,14 +71,10 @@ pub(super) async fn serve(
         }
         Err(error) => return Ok(action.error_reply(&error)),
     };
-    if let Action::Demote(_) = action {
-        let obstacle = match member.node.diagnostics().await {
-            Ok(diagnostics) => member.monitoring.health.demotion_obstacle(&diagnostics),
-            Err(error) => return Ok(action.error_reply(&error)),
-        };
-        if let Some(obstacle) = obstacle {
-            return Err(Failure::new(StatusCode::CONFLICT, obstacle));
-        }
+    if let Action::Demote(_) = action
+        && let Some(obstacle) = member.monitoring.health.demotion_obstacle()
+    {
+        return Err(Failure::new(StatusCode::CONFLICT, obstacle));
     }
     let result = action.perform(&member.node).await;
     Ok(result.unwrap_or_else(|error| action.error_reply(&error)))
@@ -95,8 +91,7 @@ impl Action {
                 let added = list::Member::unstarted(id, peer_urls.clone(), is_learner);
                 return Ok(document(StatusCode::CREATED, &added));
             }
-            // Skip an update that changes nothing, so that it succeeds even in cluster format 1,
-            // which cannot update URLs.
+            // An update that changes nothing needs no log entry.
             Self::Update(id, ref urls) if has_urls(node, id, urls) => {}
             Self::Update(id, ref urls) => {
                 let peer_urls = urls.clone();

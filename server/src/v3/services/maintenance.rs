@@ -59,7 +59,7 @@ pub(crate) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::Stat
         raft_applied_index: raft.applied.index.0,
         errors,
         is_learner: diagnostics.membership.is_learner(raft.id),
-        storage_version: Versions::of(node, reported).cluster.to_owned(),
+        storage_version: Versions::of(reported).cluster.to_owned(),
         db_size_quota: i64::try_from(quota).unwrap_or(i64::MAX),
         downgrade_info: Some(pb::DowngradeInfo::default()),
     })
@@ -189,7 +189,7 @@ pub(crate) async fn snapshot(
     let mut header = call.node.v3_header();
     header.revision = revision;
     let header = call.header(header);
-    let version = Versions::of(&call.node, call.api.options.etcd_version).cluster;
+    let version = Versions::of(call.api.options.etcd_version).cluster;
     // The snapshot is in etcd's file format or in quorate's own. The former needs memory for each
     // key, so only a few may be sent at once.
     let reply = if call.api.options.etcd_snapshots {

@@ -12,6 +12,7 @@ from trial import Point, Program, Promise, Trial
 
 from launcher import TIMEOUT, Exited, b64, member_flags, new_directory, run  # isort: skip
 
+DATA_DIRS = Path(__file__).resolve().parents[3] / "testdata/data-dirs"
 FLAGS = [
     "--wal-segment-bytes=1MiB",
     "--disk-reserve-bytes=64KiB",
@@ -58,11 +59,14 @@ class Scenario:
     def peer(self, number: int) -> str:
         return f"http://127.0.0.1:{self.ports[2 * number + 1]}"
 
+    def name(self, number: int) -> str:
+        return f"m{number}"
+
     def placement(self, number: int) -> list[str]:
         url = f"http://127.0.0.1:{self.ports[2 * number]}"
         directory = self.others / str(number) if number else self.data
-        peers = {f"m{it}": self.peer(it) for it in range(self.size)}
-        return member_flags(f"m{number}", directory, url, peers, self.peer(number))
+        peers = {self.name(it): self.peer(it) for it in range(self.size)}
+        return member_flags(self.name(number), directory, url, peers, self.peer(number))
 
     def start(self, *flags: str, trial: Trial | None = None, number: int = 0) -> Program:
         command = [str(self.server), *self.placement(number), *FLAGS, *flags]
@@ -165,21 +169,25 @@ class Random(Scenario):
 
 
 class Upgrade(Scenario):
-    """From cluster format 1, which is that of the first release."""
+    """From a directory of the first release, which is in cluster format 1 and needs a login."""
 
     landmarks = ["rename data/version"]
 
     def prepare(self, trial: Trial) -> None:
-        self.populate(trial, "--cluster-format=1")
+        run("tar", "-xf", DATA_DIRS / "db3e498-killed.tar.gz", "-C", self.root, "data")
+        trial.promise = Promise({"last": frozenset(["last"])})
 
-    def verify(self, promise: Promise, trial: Trial | None = None, is_copy: bool = False) -> None:
-        # The version is the only byte in the file's frame.
-        version = (self.data / "version").read_bytes()[16]
-        with self.start("--cluster-format=1", trial=trial) as member:
-            member.check(promise)
-            member.put("next", "next")
-            active = int(member.request("GET", "/v2/members")[1]["X-Quorate-Cluster-Format"])
-        assert version >= active + 2, f"a directory of version {version} held format {active}"
+    def name(self, number: int) -> str:
+        return "default"
+
+    def start(self, *flags: str, trial: Trial | None = None, number: int = 0) -> Program:
+        member = super().start(*flags, trial=trial, number=number)
+        member.headers = {"Authorization": f"Basic {b64('root:secret')}"}
+        return member
+
+    def work(self, member: Program, trial: Trial) -> None:
+        member.put("new", "new")
+        self.settle(member, trial, *self.landmarks)
 
 
 class Purge(Scenario):

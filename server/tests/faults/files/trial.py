@@ -123,6 +123,7 @@ class Program(Process):
 
     def __init__(self, command: list[str], port: int = 0, trial: Trial | None = None) -> None:
         self.port, self.trial = port, trial
+        self.headers: dict[str, str] = {}
         self.finish: Callable[[], None] = lambda: None
         super().__init__(*command)
 
@@ -160,7 +161,8 @@ class Program(Process):
         def attempt() -> tuple[Any, Any]:
             kind = "json" if body.startswith("{") else "x-www-form-urlencoded"
             url = f"http://127.0.0.1:{self.port}{target}"
-            response = request(method, url, body, headers={"Content-Type": f"application/{kind}"})
+            headers = self.headers | {"Content-Type": f"application/{kind}"}
+            response = request(method, url, body, headers=headers)
             if response.status in (500, 503, 507):
                 raise ConnectionError(response.text)
             # An attempt that was answered with an error may have deleted the key.
@@ -188,7 +190,8 @@ class Program(Process):
 
     def check(self, promise: Promise) -> None:
         listing, headers = self.request("GET", "/v2/keys/")
-        found = {it["key"][1:]: it["value"] for it in listing["node"].get("nodes", [])}
+        nodes = listing["node"].get("nodes", [])
+        found = {it["key"][1:]: it["value"] for it in nodes if not it.get("dir")}
         for key in found.keys() | promise.values.keys():
             value, allowed = found.get(key), promise.values.get(key, frozenset([None]))
             assert value in allowed, f"{key} is {value!r:.40}, not one of {allowed!r:.200}"

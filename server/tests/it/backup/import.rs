@@ -11,7 +11,6 @@ use super::follow::Importer;
 use super::{Ctl, keys, on, put, raise_index, value, watch_from};
 use crate::support::assert_contains;
 use crate::support::blocking::ask;
-use crate::support::process::Process;
 use crate::support::v3;
 
 #[test]
@@ -276,11 +275,8 @@ fn follow_copies_changes_until_it_is_interrupted() {
 }
 
 #[test]
-fn the_index_only_rises_and_only_in_cluster_format_2() {
+fn the_index_only_rises() {
     let ctl = Ctl::new();
-    let old = Process::start(&ctl.path("old"), &["--cluster-format=1"]);
-    assert_eq!(raise_index(&old, 500).status, 409);
-
     // Each clean stop writes a checkpoint, which the next start verifies.
     let server = ctl.serve("data");
     put(&server, &["/a", "/b?ttl=600"]);

@@ -7,12 +7,12 @@ use serde_json::json;
 use tonic::Code;
 
 use super::{Ctl, on, value};
-use crate::support::process::{Process, quoratectl};
+use crate::support::errors;
+use crate::support::process::Process;
 use crate::support::v3::{
     assert_fails, connect, enable_auth, get, grant, op, put, put_request, range_request, revoke,
     txn_request,
 };
-use crate::support::{errors, exit};
 
 fn import(source: &Process, target: &Process, flags: &str) -> String {
     on(
@@ -138,22 +138,6 @@ async fn only_root_may_import() {
     ctl.fails(&line(""), "user name is empty");
     ctl.fails(&line("--username=app:secret"), "permission denied");
     assert_eq!(ctl.json(&line("--username=root:secret"))["keys"], 1);
-}
-
-#[test]
-fn a_target_that_has_not_activated_v3_counts_as_unavailable() {
-    let ctl = Ctl::new();
-    let source = ctl.serve("source");
-    let target = Process::start(&ctl.path("target"), &["--cluster-format=2"]);
-    let line = format!("--total-timeout=1s {}", import(&source, &target, ""));
-    let output = quoratectl(&ctl.path("")).args(line.split(' ')).output();
-    let output = output.expect("quoratectl runs");
-    assert_eq!(
-        output.status.code(),
-        Some(exit::REQUEST_FAILED),
-        "{output:?}"
-    );
-    assert!(String::from_utf8_lossy(&output.stderr).contains("not capable"));
 }
 
 #[tokio::test]

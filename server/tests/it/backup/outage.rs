@@ -195,18 +195,15 @@ async fn watches_that_saw_lost_writes_are_notified_after_a_forced_recovery() {
 #[test]
 fn force_new_cluster_raises_the_index_of_a_single_member_too() {
     let ctl = Ctl::new();
-    for format in ["--cluster-format=1", "--cluster-format=3"] {
-        let server = Process::start(&ctl.path(format), &[format]);
-        put(&server, &["/a?value=1", "/b"]);
-        let index = keys(server.address, "DELETE", "/b").index();
-        drop(server);
-        let flags = [format, "--force-new-cluster"];
-        Process::start(&ctl.path(format), &flags).signal_and_wait(Signal::TERM);
-        let server = Process::start(&ctl.path(format), &[format]);
-        let response = keys(server.address, "GET", "/a");
-        assert_eq!(response.field("value"), "1");
-        assert!(response.index() > index + 1_000_000_000);
-    }
+    let server = ctl.serve("data");
+    put(&server, &["/a?value=1", "/b"]);
+    let index = keys(server.address, "DELETE", "/b").index();
+    drop(server);
+    Process::start(&ctl.path("data"), &["--force-new-cluster"]).signal_and_wait(Signal::TERM);
+    let server = ctl.serve("data");
+    let response = keys(server.address, "GET", "/a");
+    assert_eq!(response.field("value"), "1");
+    assert!(response.index() > index + 1_000_000_000);
 }
 
 #[tokio::test]

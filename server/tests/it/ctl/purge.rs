@@ -254,19 +254,9 @@ async fn a_purge_fails_while_a_stalled_member_breaks_the_quorum_and_can_be_repea
 }
 
 #[tokio::test]
-async fn a_purge_needs_a_quorum_and_format_4_on_all_members() {
-    let mut cluster = Cluster::new(3, &[]);
-    cluster.set_flags(2, vec!["--cluster-format=3".to_owned()]);
-    cluster.run_all();
+async fn a_purge_needs_a_quorum() {
+    let mut cluster = Cluster::start(3, &[]).await;
     set(&cluster, 0, "password", SECRET).await;
-    let ctl = Ctl::new(&cluster.addresses()[..1]);
-    ctl.request_fails("purge now --yes", "not offered by m2.")
-        .await;
-    assert_eq!(
-        ctl.json("status").await["members"][0]["status"]["format"],
-        3
-    );
-
     cluster.kill(1);
     cluster.kill(2);
     let response = post_purge(&cluster, 0, r#"{"revision":1}"#).await;
@@ -275,7 +265,7 @@ async fn a_purge_needs_a_quorum_and_format_4_on_all_members() {
 
 #[tokio::test]
 async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
-    let (cluster, ctl) = with_cluster(1, &["--cluster-format=4"]).await;
+    let (cluster, ctl) = with_cluster(1, &[]).await;
     set(&cluster, 0, "password", SECRET).await;
     set(&cluster, 0, "password", "new").await;
     ctl.rejects("purge --status", "no reachable member knows")
@@ -298,15 +288,13 @@ async fn a_purge_needs_root_a_valid_revision_and_a_confirmation() {
     let anonymous = post_purge(&cluster, 0, r#"{"revision":3}"#).await;
     assert_eq!(anonymous.status, 401);
 
-    // The answer to the prompt, the exit code, and the cluster format afterwards.
-    for (response, code, format) in [("n", exit::FAILURE, 3), ("y", 0, 4)] {
+    // The answer to the prompt, and the exit code.
+    for (response, code) in [("n", exit::FAILURE), ("y", 0)] {
         assert!(!locations_of_secret(&cluster, 0).is_empty());
         let mut command = ctl.command("--username root:secret purge 3");
         let mut purge = Running::with_stdin(&mut command, Stdio::piped());
         respond(&mut purge, response).await;
-        purge.fails(code, "activates cluster format 4").await;
-        let status = ctl.json("--username root:secret status").await;
-        assert_eq!(status["members"][0]["status"]["format"], format);
+        purge.fails(code, "This erases the history").await;
     }
     assert_erased(&cluster, [0]);
 }

@@ -132,17 +132,11 @@ async fn only_root_changes_members_when_auth_is_enabled() {
 }
 
 #[tokio::test]
-async fn the_cluster_format_flag_postpones_activation() {
-    let mut cluster = Cluster::start(1, &["--cluster-format=1"]).await;
-    assert_eq!(cluster.active_format(0).await, 1);
+async fn an_unstarted_member_does_not_cost_the_quorum() {
+    let mut cluster = Cluster::start(1, &[]).await;
     let second = cluster.allocate();
     let body = json!({"peerURLs": [cluster.peer_url(second)]});
-    assert_refused(&cluster.members_api(0, "POST", "", &body).await, "format");
-    cluster.kill(0);
-    cluster.run_with(0, &["--cluster-format=2"]);
-    cluster.wait_for_format_2(0).await;
     assert_eq!(cluster.change(0, "POST", "", &body).await.status, 201);
-    // The new member never starts, and the cluster keeps its quorum.
     cluster.remove(0, second).await;
 }
 

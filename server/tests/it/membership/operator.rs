@@ -117,9 +117,8 @@ impl Cluster {
         format.and_then(|text| text.parse().ok()).expect("a format")
     }
 
-    pub(super) async fn wait_for_format_2(&self, via: usize) {
-        let is_active = async || self.active_format(via).await >= 2;
-        self.eventually("format 2 or later is active", is_active)
-            .await;
+    pub(crate) async fn wait_for_format(&self, via: usize, format: u8) {
+        let is_active = async || self.active_format(via).await == format;
+        self.eventually("the format is active", is_active).await;
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of growing and shrinking a cluster under load.
 
+use quorate_core::membership::ClusterFormat;
 use serde_json::Value;
 
 use super::SHORT_LOG;
@@ -67,7 +68,7 @@ async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
 #[tokio::test]
 async fn a_member_rejoins_after_all_its_peers_were_replaced() {
     let mut cluster = Cluster::start(3, SHORT_LOG).await;
-    cluster.wait_for_format_2(2).await;
+    cluster.wait_for_format(2, ClusterFormat::MAX.0).await;
     cluster.kill(2);
     let new = [cluster.allocate(), cluster.allocate()];
     let load = Workload::with_retries(&cluster.addresses());

@@ -7,11 +7,12 @@
 use std::path::PathBuf;
 use std::{env, fs};
 
-use quorate_core::membership::ClusterFormat;
+use quorate_core::membership::{ClusterFormat, UPGRADE_ADVICE};
 
 use super::SHORT_LOG;
 use crate::support::cluster::Cluster;
 use crate::support::ctl::Ctl;
+use crate::support::v3;
 use crate::support::workload::Workload;
 
 /// The cluster format that the old binary activates by itself.
@@ -37,11 +38,6 @@ fn start(cluster: &mut Cluster, member: usize, version: Version) {
     cluster.run(member);
 }
 
-async fn wait_for_format(cluster: &Cluster, member: usize, format: u8) {
-    let is_active = async || cluster.active_format(member).await == format;
-    cluster.eventually("the format is active", is_active).await;
-}
-
 async fn restart(cluster: &mut Cluster, load: &Workload, member: usize, version: Version) {
     cluster.shut_down(member).await;
     start(cluster, member, version);
@@ -55,7 +51,7 @@ async fn old_cluster_under_load() -> (Cluster, Workload) {
         start(&mut cluster, member, Version::Old);
     }
     let leader = cluster.leader().await;
-    wait_for_format(&cluster, leader, OLD_FORMAT).await;
+    cluster.wait_for_format(leader, OLD_FORMAT).await;
     let load = Workload::with_retries(&cluster.addresses());
     load.wait_for_progress(&cluster).await;
     (cluster, load)
@@ -84,7 +80,6 @@ async fn catch_up_by_snapshot(cluster: &mut Cluster, member: usize, version: Ver
 async fn replace_wiped(cluster: &mut Cluster, member: usize) {
     fs::remove_dir_all(cluster.data_dir(member)).expect("a data directory");
     cluster.remove(0, member).await;
-    cluster.wait_for_format_2(0).await;
     cluster.set_program(member, None);
     cluster.add_and_start(0, member, false).await;
     cluster.wait_for_voter(0, member).await;
@@ -99,11 +94,11 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
         assert_eq!(cluster.active_format(member).await, OLD_FORMAT);
     }
     restart(&mut cluster, &load, 2, Version::New).await;
-    wait_for_format(&cluster, 1, ClusterFormat::LATEST.0).await;
+    cluster.wait_for_format(1, ClusterFormat::MAX.0).await;
 
     cluster.kill(1);
     start(&mut cluster, 1, Version::Old);
-    if OLD_FORMAT == ClusterFormat::LATEST.0 {
+    if OLD_FORMAT == ClusterFormat::MAX.0 {
         cluster.wait_for_health(1).await;
         cluster.kill(1);
     } else {
@@ -164,19 +159,68 @@ async fn repairs_an_old_cluster_that_has_lost_a_member() {
 
 #[tokio::test]
 #[ignore = "needs QUORATE_OLD_BINARY"]
-async fn upgraded_members_compare_hashes_without_disturbing_an_old_one() {
+async fn old_and_new_members_compare_hashes() {
     let (mut cluster, load) = old_cluster_under_load().await;
     for member in 0..2 {
-        cluster.shut_down(member).await;
-        cluster.set_program(member, None);
-        cluster.run(member);
-        cluster.wait_for_health(member).await;
+        restart(&mut cluster, &load, member, Version::New).await;
     }
-    cluster.expect_equal_hashes(&[0, 1]).await;
-    let log = cluster.log(2);
-    assert!(!log.contains("invalid frame"), "{log}");
-    restart(&mut cluster, &load, 2, Version::New).await;
-    cluster.expect_equal_hashes(&[2, 1, 0]).await;
+    cluster.expect_equal_hashes(&[0, 1, 2]).await;
+    load.verify(&cluster, &[0, 1, 2]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
+async fn old_and_new_members_bootstrap_together() {
+    for old_members in [1, 2] {
+        let mut cluster = Cluster::new(3, &[]);
+        for member in 0..3 {
+            let is_old = member < old_members;
+            let version = if is_old { Version::Old } else { Version::New };
+            start(&mut cluster, member, version);
+        }
+        for member in 0..3 {
+            cluster.wait_for_health(member).await;
+            cluster.wait_for_format(member, OLD_FORMAT).await;
+            v3::put(&v3::connect(cluster.addresses()[member]), "key", "1").await;
+        }
+        cluster.wait_for_equal_state(&[0, 1, 2]).await;
+    }
+}
+
+/// Two members of 0.6.0 with `--cluster-format` keep serving without the upgraded one. Once the
+/// flag is removed from one of them, that one and the upgraded member form the majority.
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
+async fn a_member_that_is_pinned_below_format_5_is_refused_with_advice() {
+    let mut cluster = Cluster::new(3, &[]);
+    for member in 0..3 {
+        cluster.set_program(member, Some(old_binary()));
+        cluster.run_with(member, &["--cluster-format=3"]);
+    }
+    let leader = cluster.leader().await;
+    cluster.wait_for_format(leader, 3).await;
+    let load = Workload::with_retries(&cluster.addresses());
+    load.wait_for_progress(&cluster).await;
+
+    cluster.shut_down(0).await;
+    start(&mut cluster, 0, Version::New);
+    for member in 0..3 {
+        cluster.wait_for_log(member, UPGRADE_ADVICE).await;
+    }
+    load.wait_for_progress(&cluster).await;
+
+    // The upgraded member must not take the peers that it refuses for lost ones.
+    cluster.kill(0);
+    cluster.run_with(0, &["--force-new-cluster"]);
+    cluster.expect_exit(0, 1).await;
+    start(&mut cluster, 0, Version::New);
+
+    for member in [1, 2] {
+        restart(&mut cluster, &load, member, Version::Old).await;
+    }
+    for member in 0..3 {
+        cluster.wait_for_format(member, OLD_FORMAT).await;
+    }
     load.verify(&cluster, &[0, 1, 2]).await;
 }
 

@@ -20,7 +20,6 @@ pub(crate) const FUTURE_REVISION: Error<'_> = (
 pub(crate) const INVALID_SORT: Error<'_> = (Code::InvalidArgument, "invalid sort option");
 pub(crate) const INVALID_TOKEN: Error<'_> = (Code::Unauthenticated, "invalid auth token");
 pub(crate) const LEASE_EXISTS: Error<'_> = (Code::FailedPrecondition, "lease already exists");
-pub(crate) const NOT_CAPABLE: Error<'_> = (Code::Unavailable, "not capable");
 pub(crate) const NO_LEADER: Error<'_> = (Code::Unavailable, "no leader");
 pub(crate) const NO_SPACE: Error<'_> = (Code::ResourceExhausted, "mvcc: database space exceeded");
 pub(crate) const PERMISSION_DENIED: Error<'_> = (Code::PermissionDenied, "permission denied");

@@ -17,24 +17,15 @@ async fn v2_can_be_disabled() {
 }
 
 #[tokio::test]
-async fn v3_and_the_reported_versions_follow_the_cluster_format() {
+async fn the_reported_versions_follow_the_flag() {
     let scratch = Scratch::new();
     for (flag, version, cluster) in [
-        ("--cluster-format=2", "3.4.23", "3.4.0"),
-        ("--cluster-format=3", "3.7.1", "3.5.0"),
         ("--report-etcd-version=3.7", "3.7.1", "3.7.0"),
         ("--report-etcd-version=3.5", "3.5.33", "3.5.0"),
     ] {
         let server = Process::start(&scratch.join("data"), &[flag]);
-        let written = connect(server.address).put(put_request("a", "")).await;
         let expected = format!(r#"{{"etcdserver":"{version}","etcdcluster":"{cluster}"}}"#);
-        let is_reported = async || server.get("/version").await.body.trim_end() == expected;
-        eventually(&expected, is_reported).await;
-        if cluster == "3.4.0" {
-            assert_fails(written, errors::NOT_CAPABLE);
-            continue;
-        }
-        assert!(written.is_ok(), "{written:?}");
+        assert_eq!(server.get("/version").await.body.trim_end(), expected);
         let (_, status) = post(server.address, "maintenance/status", &[], json!({})).await;
         assert_eq!(
             [&status["version"], &status["storageVersion"]],

@@ -11,7 +11,6 @@ use crate::support::cluster::Cluster;
 use crate::support::files::testdata;
 use crate::support::harness::TestServer;
 use crate::support::session::{Session, get_as};
-use crate::support::wait::eventually;
 
 const ETCD_TOKENS: &str = include_str!("../../../testdata/jwt/etcd-tokens.txt");
 const PUT: &str = r#"{"key":"<a>"}"#;
@@ -325,22 +324,15 @@ async fn tokens_of_an_old_key_lock_out_no_valid_ones() {
 }
 
 #[tokio::test]
-async fn jwts_are_issued_only_once_every_member_can_read_them() {
-    let key = flag("ES256", "priv-key", "p256.key");
+async fn a_member_with_only_the_public_key_accepts_the_logins_of_its_peers() {
     let mut cluster = Cluster::new(2, &[]);
-    cluster.set_flags(0, vec![key]);
-    cluster.set_flags(1, vec!["--cluster-format=3".to_owned()]);
+    cluster.set_flags(0, vec![flag("ES256", "priv-key", "p256.key")]);
+    cluster.set_flags(1, vec![flag("ES256", "pub-key", "p256.pub")]);
     cluster.run_all();
     cluster.leader().await;
     let [first, second] = [0, 1].map(|index| Session::anonymous(cluster.addresses()[index]));
     let old = first.enable_auth().await;
-    second.with_token(&old.token).ok("kv/put", PUT).await;
-
-    cluster.stop(1).await;
-    cluster.run_with(1, &[&flag("ES256", "pub-key", "p256.pub")]);
-    cluster.leader().await;
-    let is_jwt = async || first.login("root").await.token.starts_with("eyJ");
-    eventually("logins return JWTs", is_jwt).await;
+    assert!(old.token.starts_with("eyJ"), "{}", old.token);
     let logins = [old.token, first.login("root").await.token].map(|it| second.with_token(&it));
     for login in &logins {
         login.ok("kv/put", PUT).await;

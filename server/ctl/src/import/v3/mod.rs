@@ -171,7 +171,7 @@ fn advise(kind: ErrorKind, waits: bool) -> &'static str {
         }
         ErrorKind::TimedOut => "; raise --total-timeout",
         ErrorKind::TooLarge => "; raise quorate's --max-request-bytes to etcd's",
-        ErrorKind::NotCapable => "; upgrade all members and let the cluster format advance",
+        ErrorKind::NotCapable => "; start all members, or upgrade the leader",
         ErrorKind::Unimplemented => {
             "; --from-v3 needs a client URL of etcd 3.3 or later, and --endpoints one of \
              quorate"

@@ -63,13 +63,7 @@ export const revisionAt = async time =>
 
 /** The time by the clock that dates the changes. Only the leader reports it. */
 export async function leaderTime() {
-  try {
-    return /** @type {number | null} */ ((await query('revision', { at: 'now' })).timeMs);
-  } catch (error) {
-    // An older member takes only a number.
-    if (error instanceof ApiError && error.code === 400) return null;
-    throw error;
-  }
+  return /** @type {number | null} */ ((await query('revision', { at: 'now' })).timeMs);
 }
 
 /**

@@ -11,8 +11,7 @@ const TIMEOUT_MS = 20_000;
 
 /** @type {[RegExp, string][]} */
 const EXPLANATIONS = [
-  [/not capable/, 'The v3 API is not active yet. Upgrade every member and remove '
-    + '--cluster-format to browse keys here.'],
+  [/not capable/, 'The v3 API is not active yet. Start all members, or upgrade the leader.'],
   [/returned status 404/, 'The v3 JSON gateway is off. Remove --enable-grpc-gateway=false to '
     + 'browse keys here.'],
   [/returned status 501/, 'This proxy is read-only. Open the console on a member.'],

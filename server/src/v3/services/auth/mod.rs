@@ -5,7 +5,6 @@ pub(crate) mod users;
 
 use std::sync::Arc;
 
-use quorate_core::membership::ClusterFormat;
 use quorate_core::session::{Credentials as _, Identity, Need, Permit};
 use quorate_core::store::{Auth, AuthEdit};
 use quorate_proto as pb;
@@ -118,13 +117,10 @@ pub(crate) async fn authenticate(
 /// `None` if the cluster has no token secret yet.
 fn issue_token(call: &Call, auth: &Auth, user: &str) -> Result<Option<String>> {
     let (node, options) = (&call.node, &call.api.options);
-    // Below cluster format 5, some members may run a release that cannot read a JWT, and the
-    // client's next request could reach one. So issue a native token until then.
-    let is_jwt_readable = node.membership().format() >= ClusterFormat::V5;
     let token = match &options.jwt_key {
-        _ if is_jwt_readable && options.is_verify_only => Err(jwt::VerifyOnly),
-        Some(key) if is_jwt_readable => jwt::issue(key, auth, node, user, options.token_ttl),
-        _ => Ok(token::issue(auth, user, options.token_ttl)),
+        _ if options.is_verify_only => Err(jwt::VerifyOnly),
+        Some(key) => jwt::issue(key, auth, node, user, options.token_ttl),
+        None => Ok(token::issue(auth, user, options.token_ttl)),
     };
     token.map_err(|error| Status::unknown(error.to_string()))
 }

@@ -708,12 +708,10 @@ async fn clients_get_passwords() {
 #[ignore = "the `health` gate runs it"]
 async fn peers_cannot_connect() {
     let mut lab = Lab::new(Cluster::new(2, &[]), UNPROTECTED);
-    lab.run(0, &["--cluster-format=2"]);
+    lab.run(0, &[]);
     lab.expect("an initial member is missing").await;
     lab.run(1, &[]);
     lab.store_data().await;
-    lab.expect("an upgrade is unfinished").await;
-    lab.restart(0, &[]).await;
     lab.expect("healthy").await;
 
     lab.stop(0).await;

@@ -192,6 +192,13 @@ fn what_is_old_rare_or_a_clients_mistake_is_no_finding() {
 }
 
 #[test]
+fn a_format_that_is_offered_but_not_active_is_a_warning() {
+    let findings = problems(vec![report("a", r#"{"format": 5, "formatMax": 6}"#, "")]);
+    let is_found = matches!(&findings[..], [one] if one.message.contains("some members offer 6"));
+    assert!(is_found, "{findings:?}");
+}
+
+#[test]
 fn a_refusal_is_dated_and_an_older_member_is_not_called_healthy() {
     let refusals = r#"quorate_client_limited_total{limit="backups",action="refused"} 7"#;
     let ended = json!({ "countersOneMinuteAgo": refusals }).to_string();
@@ -268,20 +275,6 @@ fn noted(reports: Vec<Report>) -> String {
             .into_iter()
             .map(|it| it.message),
     )
-}
-
-#[test]
-fn a_member_without_fingerprints_is_a_note() {
-    let reports = || {
-        let mut older = report("b", "{}", "");
-        older.member.client_urls = vec!["https://b".into()];
-        vec![
-            report("a", r#"{"trust": {"client": {"caCount": 2}}}"#, ""),
-            older,
-        ]
-    };
-    assert!(problems(reports()).is_empty());
-    assert!(noted(reports()).contains("revocation lists of b were not compared"));
 }
 
 #[test]

@@ -135,7 +135,6 @@ pub(super) const STATES: &[State] = &[
         &[("member", Failure, Wait), ("peers", Failure, RepairPeerLink),
             ("trust", Warning, CorrectSettings)])
         .seen(&["leader", "peers"]),
-    state("an upgrade is unfinished", Service::Full, &[("format", Warning, Upgrade)]),
 
     state("the disk is full", Service::None, &[("disk", Failure, FreeDisk)]),
     state("the disk of the log is full", Service::None, &[("disk", Failure, FreeDisk)]),
@@ -198,6 +197,6 @@ fn every_state_is_reached_and_every_advice_is_followed() {
     let problems = || STATES.iter().flat_map(|state| state.problems);
     let is_missing = |advice: &&Advice| problems().all(|&(_, _, given)| given != **advice);
     let missing: Vec<_> = Advice::ALL.iter().filter(is_missing).collect();
-    // `incidents.rs` covers this advice.
-    assert_eq!(missing, [&RelieveBottleneck]);
+    // `signals.rs` and `incidents.rs` cover these.
+    assert_eq!(missing, [&Upgrade, &RelieveBottleneck]);
 }
