@@ -10,7 +10,7 @@ use quorate_core::{ClusterTime, DiskId, Index, LogId, Term};
 
 fn frames(criterion: &mut Criterion) {
     let message = Message {
-        birth: 1 << 100,
+        bootstrap: 1 << 100,
         from_disk: DiskId(1 << 99),
         to_disk: DiskId(1 << 98),
         term: Term(7),

@@ -279,7 +279,7 @@ mod tests {
             .collect();
         let hint = HEADER_BYTES + size_hint(entries.iter().map(Entry::weight));
         let message = Message {
-            birth: u128::MAX,
+            bootstrap: u128::MAX,
             from_disk: DiskId(u128::MAX),
             to_disk: DiskId(u128::MAX),
             term: Term(u64::MAX),

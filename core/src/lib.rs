@@ -103,13 +103,13 @@
 //! |---|---|
 //! | Driver | The code that does a replica's I/O: the runtime or the simulator |
 //! | Step | The handling of one input by a state machine. A replica's step has a budget of work |
-//! | Bootstrap record | The initial members, which identify a cluster; `birth` in fields |
-//! | Initialized | A member has finished its bootstrap or has joined; `born` in fields |
+//! | Bootstrap record | The initial members, which identify a cluster |
+//! | Initialized | A member has finished its bootstrap or has joined |
 //! | Disk ID | A random number that identifies a data directory |
 //! | Claim | Binds an added member's ID to a disk ID and key. Until then it is *unstarted* |
 //! | Configuration | The IDs of the voters and learners. A *membership* also describes each |
 //! | Cluster format | The replicated version that selects which entries and messages may be used |
-//! | Hello | The signed handshake message with a peer's identity, its `founder` field |
+//! | Hello | The signed handshake message with a peer's identity |
 //! | Roster | A member's table of known peers. Those in the membership are *listed* |
 //! | Cluster time | The replicated clock for TTLs. An entry's *stamp* is its cluster time |
 //! | Weight | The approximate size of an entry or command, in bytes |

@@ -83,7 +83,7 @@ use crate::time::{ClusterTime, Instant};
 /// The recovered state from which a replica starts.
 #[derive(Clone, Debug)]
 pub struct RecoveredState {
-    /// The bootstrap record.
+    /// The bootstrap record, named after the file that stores it.
     pub birth: BootstrapRecord,
     /// This member's ID: that of an initial member, or the one in its join ticket.
     pub node: NodeId,

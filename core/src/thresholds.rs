@@ -12,7 +12,6 @@ use crate::time::Duration;
 /// are constants of the cluster format or replicated [`Settings`](crate::store::Settings).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Thresholds {
     /// A v3 range of up to this many keys is read on the replica's thread. That is cheaper than
     /// taking a snapshot, which makes later writes copy tree nodes.

@@ -58,7 +58,11 @@ pub(crate) fn prepare(
         return Err(in_use());
     }
     let (identity, state) = data_dir.identity()?;
-    let misplaced = data_dir.place_log(options.wal_dir.as_deref(), identity.disk, !state.born)?;
+    let misplaced = data_dir.place_log(
+        options.wal_dir.as_deref(),
+        identity.disk,
+        !state.is_initialized,
+    )?;
     let context = StartContext {
         data_dir: &data_dir,
         options: &data_dir.bootstrap_options(options)?,

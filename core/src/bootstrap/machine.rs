@@ -20,14 +20,14 @@ const REPORTED_MAX: usize = 256;
 
 /// The persistent bootstrap state of a member.
 ///
-/// Invariant: if `born` is set, so is `record`.
+/// Invariant: if `is_initialized` is set, so is `record`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootstrapState {
     /// The bootstrap record that this member holds and may have confirmed to peers.
     pub record: Option<BootstrapRecord>,
     /// Whether bootstrap is complete: all initial members have confirmed the record, which never
     /// changes after that.
-    pub born: bool,
+    pub is_initialized: bool,
 }
 
 /// The message that members exchange during bootstrap.
@@ -38,7 +38,7 @@ pub struct Confirmation {
     /// The full record, sent in response to a confirmation of a different one.
     pub record: Option<BootstrapRecord>,
     /// Whether the sender has finished bootstrap with this record.
-    pub born: bool,
+    pub is_initialized: bool,
 }
 
 /// An input to the bootstrap state machine.
@@ -52,7 +52,7 @@ pub enum BootstrapInput {
         /// The number of the challenge. Numbers increase in the order this process issued them.
         challenge: u64,
         /// The peer's identity.
-        founder: MemberIdentity,
+        identity: MemberIdentity,
     },
     /// A peer confirms a record.
     Confirm {
@@ -81,7 +81,7 @@ pub enum BootstrapOutput {
         confirmation: Confirmation,
     },
     /// Bootstrap is complete and durable, so the member may start serving.
-    Born(BootstrapRecord),
+    Initialized(BootstrapRecord),
     /// A problem that needs an operator. It is reported once per disk.
     Error(InitialClusterError),
 }
@@ -153,10 +153,13 @@ impl Bootstrap {
             own.name
         );
         assert!(
-            !state.born || state.record.is_some(),
-            "born without a record"
+            !state.is_initialized || state.record.is_some(),
+            "initialized without a record"
         );
-        let initial_members = state.record.iter().flat_map(|record| &record.founders);
+        let initial_members = state
+            .record
+            .iter()
+            .flat_map(|record| &record.initial_members);
         let identities = initial_members
             .filter(|initial_member| {
                 initial_member.name != own.name && member_names.contains(&initial_member.name)
@@ -190,7 +193,7 @@ impl Bootstrap {
             BootstrapInput::Deadline => {}
             BootstrapInput::Handshake {
                 challenge,
-                founder: initial_member,
+                identity: initial_member,
             } => self.on_handshake(challenge, initial_member),
             BootstrapInput::Confirm {
                 from,
@@ -202,8 +205,8 @@ impl Bootstrap {
             BootstrapInput::Persisted => self.on_persisted(),
         }
         assert!(
-            !self.durable.born || self.current == self.durable,
-            "changed after birth"
+            !self.durable.is_initialized || self.current == self.durable,
+            "changed after the bootstrap"
         );
     }
 
@@ -213,12 +216,12 @@ impl Bootstrap {
             self.writing = Some(self.current.clone());
             return Some(BootstrapOutput::Persist(self.current.clone()));
         }
-        if self.durable.born
+        if self.durable.is_initialized
             && !self.announced
             && let Some(record) = &self.durable.record
         {
             self.announced = true;
-            return Some(BootstrapOutput::Born(record.clone()));
+            return Some(BootstrapOutput::Initialized(record.clone()));
         }
         if self.is_requesting_confirmations() && self.resend_at <= now {
             self.resend_at = now + self.resend_interval;
@@ -240,7 +243,7 @@ impl Bootstrap {
     /// not confirmed. Empty once bootstrap is complete.
     #[must_use]
     pub fn waiting_for(&self) -> Vec<String> {
-        if self.current.born {
+        if self.current.is_initialized {
             return Vec::new();
         }
         let unidentified = self
@@ -261,7 +264,7 @@ impl Bootstrap {
     }
 
     fn on_handshake(&mut self, challenge: u64, initial_member: MemberIdentity) {
-        if self.current.born
+        if self.current.is_initialized
             && let Some(record) = &self.current.record
         {
             if !record.names(initial_member.disk) {
@@ -315,8 +318,8 @@ impl Bootstrap {
             return;
         };
         let is_same = confirmation.hash == own.hash();
-        let is_request = confirmation.record.is_none() && !confirmation.born;
-        if self.current.born {
+        let is_request = confirmation.record.is_none() && !confirmation.is_initialized;
+        if self.current.is_initialized {
             if !own.names(disk) {
                 let member = String::from(from);
                 self.report(disk, InitialClusterError::NotFounded { member });
@@ -326,9 +329,9 @@ impl Bootstrap {
                 self.send_confirmation(String::from(from), !is_same);
             }
         } else if is_same {
-            if own.names(disk) && confirmation.born {
+            if own.names(disk) && confirmation.is_initialized {
                 // That peer has received confirmations from all members.
-                self.current.born = true;
+                self.current.is_initialized = true;
             } else if own.names(disk) {
                 self.confirmed.insert(disk);
                 self.maybe_initialize();
@@ -336,7 +339,7 @@ impl Bootstrap {
         } else if is_request {
             // The peer has a different record, so send it this one in full.
             self.send_confirmation(String::from(from), true);
-        } else if confirmation.born
+        } else if confirmation.is_initialized
             && let Some(record) = confirmation.record
             && record.hash() == confirmation.hash
         {
@@ -365,7 +368,7 @@ impl Bootstrap {
         if is_peer {
             self.current = BootstrapState {
                 record: Some(record),
-                born: true,
+                is_initialized: true,
             };
         }
     }
@@ -384,7 +387,7 @@ impl Bootstrap {
         let are_known = self
             .others()
             .all(|name| self.identities.contains_key(&name));
-        if self.current.born || !are_known {
+        if self.current.is_initialized || !are_known {
             return;
         }
         let others = self
@@ -396,7 +399,7 @@ impl Bootstrap {
         if self.current.record != record {
             self.current = BootstrapState {
                 record,
-                born: false,
+                is_initialized: false,
             };
             self.confirmed.clear();
         }
@@ -409,13 +412,13 @@ impl Bootstrap {
             return;
         };
         let mut others = record
-            .founders
+            .initial_members
             .iter()
             .filter(|initial_member| initial_member.disk != self.own.disk);
         let all_confirmed =
             others.all(|initial_member| self.confirmed.contains(&initial_member.disk));
         if all_confirmed && self.is_durable() {
-            self.current.born = true;
+            self.current.is_initialized = true;
         }
     }
 
@@ -428,7 +431,7 @@ impl Bootstrap {
         let confirmation = Confirmation {
             hash: record.hash(),
             record: with_record.then(|| record.clone()),
-            born: self.current.born,
+            is_initialized: self.current.is_initialized,
         };
         let output = BootstrapOutput::Send { to, confirmation };
         if !self.outputs.contains(&output) {
@@ -453,7 +456,7 @@ impl Bootstrap {
     }
 
     fn is_requesting_confirmations(&self) -> bool {
-        self.is_durable() && self.current.record.is_some() && !self.current.born
+        self.is_durable() && self.current.record.is_some() && !self.current.is_initialized
     }
 
     fn others(&self) -> impl Iterator<Item = String> + use<> {

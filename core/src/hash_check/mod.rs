@@ -64,7 +64,6 @@ struct Samples {
 
 /// An action for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Output {
     /// Send a message. It may be lost.
     Send {
@@ -84,7 +83,6 @@ pub enum Output {
 
 /// The hashes of this member and a peer at one index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Comparison {
     /// The other member.
     pub peer: NodeId,
@@ -100,7 +98,6 @@ pub struct Comparison {
 
 /// The `CORRUPT` alarm, as one member sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Alarm {
     /// The members whose state differs from that of a majority of the voters.
     pub corrupt: BTreeSet<NodeId>,

@@ -14,7 +14,6 @@ use crate::ids::NodeId;
 
 /// A hello whose sender has proved that it holds `sender.key`, and the state of its recipient.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Handshake {
     /// The sender's name, URLs, disk ID and key.
     pub sender: MemberIdentity,
@@ -68,7 +67,6 @@ impl Handshake {
 
 /// Why a hello is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Rejection {
     /// One side is still joining or recovering. This is temporary.
     Starting,
@@ -106,7 +104,6 @@ pub enum Rejection {
 
 /// The decision on a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Admission {
     /// The peer that the connection belongs to. The connection may carry Raft messages only if the
     /// sender has the disk ID and key of that roster entry, and otherwise only bootstrap messages.

@@ -25,13 +25,13 @@ pub struct MemberIdentity {
 /// The list of initial members, which all of them confirm during bootstrap. It never changes
 /// afterwards, and the cluster ID and the initial member IDs are derived from it.
 ///
-/// Invariant: `founders` is sorted by name, and the names are distinct.
+/// Invariant: `initial_members` is sorted by name, and the names are distinct.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootstrapRecord {
     /// `--initial-cluster-token`.
     pub token: String,
     /// The initial members.
-    pub founders: Vec<MemberIdentity>,
+    pub initial_members: Vec<MemberIdentity>,
 }
 
 impl BootstrapRecord {
@@ -52,7 +52,7 @@ impl BootstrapRecord {
         );
         Self {
             token,
-            founders: initial_members,
+            initial_members,
         }
     }
 
@@ -71,7 +71,7 @@ impl BootstrapRecord {
     /// Whether `disk` belongs to an initial member.
     #[must_use]
     pub fn names(&self, disk: DiskId) -> bool {
-        self.founders
+        self.initial_members
             .iter()
             .any(|initial_member| initial_member.disk == disk)
     }
@@ -79,8 +79,8 @@ impl BootstrapRecord {
     /// Checks the invariant on a record received from a peer.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        let mut pairs = self.founders.windows(2);
-        !self.founders.is_empty() && pairs.all(|pair| pair[0].name < pair[1].name)
+        let mut pairs = self.initial_members.windows(2);
+        !self.initial_members.is_empty() && pairs.all(|pair| pair[0].name < pair[1].name)
     }
 
     /// Returns the ID of the initial member with this disk, if any.
@@ -93,7 +93,7 @@ impl BootstrapRecord {
 
     /// Returns the initial member with the ID `node`, if any.
     #[must_use]
-    pub fn founder(&self, node: NodeId) -> Option<&MemberIdentity> {
+    pub fn initial_member(&self, node: NodeId) -> Option<&MemberIdentity> {
         self.nodes()
             .find(|&(id, _)| id == node)
             .map(|(_, initial_member)| initial_member)
@@ -102,7 +102,7 @@ impl BootstrapRecord {
     /// Iterates over the initial members and their IDs, in name order.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &MemberIdentity)> {
         let record = self.encode();
-        self.founders
+        self.initial_members
             .iter()
             .zip(1..)
             .map(move |(initial_member, position)| {

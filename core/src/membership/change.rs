@@ -22,7 +22,6 @@ const REQUESTS_MAX: usize = 64;
 /// versions decode them by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-#[non_exhaustive]
 pub enum MembershipChange {
     /// Adds a member, which begins as an unstarted learner.
     Add {

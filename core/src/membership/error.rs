@@ -13,7 +13,6 @@ use crate::ids::NodeId;
 /// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-#[non_exhaustive]
 pub enum MembershipError {
     /// No member has this ID.
     NotFound(NodeId),

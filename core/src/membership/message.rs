@@ -12,7 +12,6 @@ use crate::ids::{Index, LogId, Term};
 /// only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-#[non_exhaustive]
 pub enum MembershipMessage {
     /// Forwards a request to the leader. A success has no reply, because the sender sees the
     /// resulting log entry.
@@ -57,7 +56,6 @@ pub enum MembershipMessage {
 
 /// What one member remembers of another's disk, so that the other can detect a rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Reminder {
     /// The highest term that the receiver had synced.
     pub term: Term,

@@ -74,7 +74,6 @@ impl fmt::Display for ClusterFormat {
 /// The data directory and key to which a member ID is bound for life.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-#[non_exhaustive]
 pub struct Identity {
     /// The member's name, unique among current members.
     pub name: String,
@@ -95,7 +94,6 @@ impl Identity {
 /// What the cluster records about one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-#[non_exhaustive]
 pub struct MemberInfo {
     /// The URLs at which peers reach it.
     pub peer_urls: Vec<String>,

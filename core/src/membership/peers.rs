@@ -26,10 +26,9 @@ impl fmt::Debug for ClusterSecret {
 /// The credentials that an added member receives when it claims its ID, which binds that ID to its
 /// data directory. It needs the ticket at every start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct JoinTicket {
     /// The cluster's bootstrap record.
-    pub birth: BootstrapRecord,
+    pub bootstrap: BootstrapRecord,
     /// The ID of the joining member.
     pub node: NodeId,
     /// A committed membership that includes the claim.
@@ -40,7 +39,7 @@ impl JoinTicket {
     /// Whether a replica on `disk` can start with this ticket.
     #[must_use]
     pub fn is_valid_for(&self, disk: DiskId) -> bool {
-        self.birth.is_sound() && self.membership.find_by_disk(disk) == Some(self.node)
+        self.bootstrap.is_sound() && self.membership.find_by_disk(disk) == Some(self.node)
     }
 }
 
@@ -71,7 +70,6 @@ impl ClusterOptions {
 
 /// The peers that the transport must dial, accept and refuse.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PeerDirectory {
     /// The other started members, including those whose addition or removal is uncommitted.
     pub peers: BTreeMap<NodeId, MemberIdentity>,
@@ -112,7 +110,6 @@ impl PeerDirectory {
 
 /// A peer's replication state as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MemberProgress {
     /// The last index known to be on its disk.
     pub matched: Index,

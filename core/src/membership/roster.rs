@@ -13,7 +13,6 @@ use crate::ids::{DiskId, NodeId};
 
 /// A member ID and the data directory that owns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PeerId {
     /// The member ID.
     pub node: NodeId,
@@ -41,7 +40,6 @@ pub struct PeerHandle(u64);
 
 /// One peer. When its entry disappears, the driver closes its connections.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct RosterEntry {
     /// The entry's handle.
     pub handle: PeerHandle,

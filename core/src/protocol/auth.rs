@@ -80,7 +80,6 @@ pub struct Role {
 /// A permission on a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
-#[non_exhaustive]
 pub struct Grant {
     /// The first key.
     pub key: Value,

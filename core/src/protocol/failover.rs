@@ -3,7 +3,6 @@
 /// How soon a member that cannot keep up sends a client to other members. Until then, the client's
 /// requests are served or wait, and its watches stay open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Failover {
     /// At once. The client tries its other endpoints, and keeps retrying if it has none.
     #[default]

@@ -16,7 +16,7 @@ use crate::protocol::{Command, Entries, Entry, Payload};
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub struct Message {
     /// The hash of the sender's bootstrap record.
-    pub birth: u128,
+    pub bootstrap: u128,
     /// The sender's disk.
     pub from_disk: DiskId,
     /// The receiver's disk, as the sender knows it.

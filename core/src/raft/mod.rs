@@ -704,7 +704,7 @@ impl Raft {
         let own = self.disks.get(&self.id).copied();
         // A member with a wiped disk must not act under its old ID.
         if from == self.id
-            || message.birth != self.bootstrap
+            || message.bootstrap != self.bootstrap
             || message.from_disk != disk
             || Some(message.to_disk) != own
         {
@@ -746,7 +746,7 @@ impl Raft {
 
     fn message(&self, to: NodeId, term: Term, body: MessageBody) -> Message {
         Message {
-            birth: self.bootstrap,
+            bootstrap: self.bootstrap,
             from_disk: self.disks[&self.id],
             to_disk: self.disks[&to],
             term,

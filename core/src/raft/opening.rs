@@ -28,7 +28,7 @@ pub struct RaftOpening {
     /// This member's ID.
     pub id: NodeId,
     /// The hash of the bootstrap record, which identifies the cluster.
-    pub birth: u128,
+    pub bootstrap: u128,
     /// The disk ID of each member, including this one.
     pub disks: BTreeMap<NodeId, DiskId>,
     /// The configuration in force at `log_start`.
@@ -101,7 +101,7 @@ impl Raft {
         let persisted = last.index;
         let mut raft = Self {
             id: opening.id,
-            bootstrap: opening.birth,
+            bootstrap: opening.bootstrap,
             disks: opening.disks,
             config: config.clone(),
             rng: Rng::new(opening.seed),

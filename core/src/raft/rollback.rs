@@ -35,7 +35,6 @@ pub(super) struct PeerDurability {
 
 /// Evidence that this member's data directory lacks state that it once had on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Rollback {
     /// The peer that remembers more.
     pub witness: NodeId,

@@ -118,7 +118,7 @@ impl Replica {
             &config,
             RaftOpening {
                 id: node,
-                birth: bootstrap.hash(),
+                bootstrap: bootstrap.hash(),
                 disks: disks.collect(),
                 configuration: applied.configuration().clone(),
                 hard_state,

@@ -78,7 +78,7 @@ impl Replica {
     #[must_use]
     pub fn join_ticket(&self, node: NodeId) -> Option<JoinTicket> {
         self.membership().identity(node).map(|_| JoinTicket {
-            birth: self.cluster.bootstrap.clone(),
+            bootstrap: self.cluster.bootstrap.clone(),
             node,
             membership: self.membership().clone(),
         })

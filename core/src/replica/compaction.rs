@@ -16,7 +16,6 @@ const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// How much v3 history automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum AutoCompaction {
     /// The revisions of this period. Checked ten times per period, and at least every five minutes.
     Periodic(Duration),

@@ -44,7 +44,6 @@ const fn wait_units(failover: Failover) -> u32 {
 
 /// Why clients should use another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Impairment {
     /// Its disk is full, but it still keeps up. It refuses only new data.
     DiskFull,

@@ -6,7 +6,6 @@ macro_rules! kinds {
     ($($name:ident)*) => {
         /// A variant of [`Input`], without its fields.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, arbitrary::Arbitrary)]
-        #[non_exhaustive]
         pub enum InputKind {
             $(#[doc = concat!("[`Input::", stringify!($name), "`].")] $name,)*
         }

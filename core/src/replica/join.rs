@@ -8,7 +8,6 @@ use crate::store::Refusal;
 
 /// Why a joining member gets no ticket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum JoinRefusal {
     /// This member has no leader, so its membership may be arbitrarily old. This is temporary.
     NoLeader,

@@ -41,7 +41,6 @@ const COLD_SLICES_MIN: usize = 2;
 
 /// The memory that a member may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct MemoryLimit {
     /// For the whole process.
     pub total_bytes: u64,
@@ -55,7 +54,6 @@ pub struct MemoryLimit {
 
 /// The sizes that are in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MemoryPlan {
     /// In place of [`Config::log_bytes_max`].
     pub log_bytes: usize,

@@ -22,7 +22,6 @@ const REPAIR: Index = Index::ZERO;
 
 /// A member's next stage of the latest purge that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PurgeStage {
     /// The member writes a checkpoint, and deletes the older WAL segments.
     Log,

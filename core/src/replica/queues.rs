@@ -35,7 +35,6 @@ pub struct Queues {
 
 /// Reservations and restrictions that must end once a member is idle (property B11).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Holdings {
     /// The bytes of the storage quota that are set aside for writes that have not been applied yet.
     pub quota_bytes: u64,

@@ -46,7 +46,6 @@ pub enum Step {
 
 /// How a submission ended.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Completion<'a> {
     /// A v2 read found a node.
     Found {

@@ -15,7 +15,6 @@ use crate::store::{Access, Auth, NodeKinds, Permissions};
 
 /// The result of verifying a client's credentials against one version of the users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Identity<'a> {
     /// There are no credentials.
     Anonymous,
@@ -35,7 +34,6 @@ pub trait Credentials {
 
 /// The permission that a request needs.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Need<'a> {
     /// Any authenticated user.
     User,
@@ -67,7 +65,6 @@ pub enum Need<'a> {
 
 /// Why a request is not allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Denial {
     /// It needs a user, and has no credentials.
     Anonymous,

@@ -22,7 +22,6 @@ pub struct Queue(pub(super) KeyRange);
 /// A contender's key. It is *valid* while that key has this creation revision, which is 0 for a key
 /// that does not exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Ticket {
     /// The key.
     pub key: Value,
@@ -35,7 +34,6 @@ pub struct Ticket {
 
 /// The result of a request that a [`Queue`] or a [`Ticket`] has made.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct QueueReply {
     /// Whether the ticket was valid.
     pub succeeded: bool,
@@ -45,7 +43,6 @@ pub struct QueueReply {
 
 /// Why a contender or an observer has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum QueueError {
     /// A request to the store failed. The caller ran it, and reports the error of the first request
     /// that failed.

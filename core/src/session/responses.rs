@@ -12,7 +12,6 @@ const COMBINED_BYTES_MAX: u32 = 64 << 10;
 
 /// The fields of a create request besides the filter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WatchOptions {
     /// The watch's ID, or 0 to have one assigned.
     pub id: i64,
@@ -26,7 +25,6 @@ pub struct WatchOptions {
 
 /// A message to the client.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum WatchResponse {
     /// The oldest unanswered create request has succeeded.
     Created {
@@ -66,7 +64,6 @@ pub enum WatchResponse {
 
 /// Why a watch was rejected or canceled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum CancelReason {
     /// The client canceled it.
     Requested,

@@ -47,7 +47,6 @@ pub trait WatchLink {
 
 /// A message from a stream to its member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum WatchControl {
     /// Grants a watch this many more bytes.
     Credit(WatchId, u32),
@@ -63,7 +62,6 @@ pub enum WatchControl {
 
 /// The limits of one stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StreamLimits {
     /// The most unread bytes of one watch. A watch starts with far less credit, and gains more as
     /// it is read. Further events stay in history until the client reads.

@@ -5,7 +5,6 @@ use crate::time::Duration;
 
 /// Sizes and timeouts for both ends of a transfer. The default is what production uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TransferLimits {
     /// A frame ends once it holds this many bytes of a slice or of rows.
     pub frame_bytes: usize,

@@ -17,7 +17,6 @@ use crate::time::{Duration, Instant};
 
 /// The response to a header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Offer {
     /// What to tell the sender. After [`SnapshotReply::From`], this stream owns the receiver until
     /// it is interrupted, aborted or verified. Any other reply ends the stream.

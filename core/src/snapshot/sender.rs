@@ -10,7 +10,6 @@ const VERIFY_RATE_MIN: u64 = 16 << 20;
 
 /// What the driver of a [`Sender`] does next.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum SendStep {
     /// Send these frames, then wait for the next reply. A refusal may arrive earlier.
     Stream(Framer),

@@ -23,7 +23,6 @@ use crate::wal::WalLimits;
 
 /// The thresholds of the policy, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SpaceLimits {
     /// The size of the reserve file, which is released when the disk is full.
     pub reserve_bytes: u64,

@@ -16,7 +16,6 @@ const FREED_DIVISOR: u64 = 8;
 
 /// A measurement of the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Usage {
     /// The size of the volume.
     pub total_bytes: u64,
@@ -33,7 +32,6 @@ pub struct Usage {
 /// History to delete. The driver first reports `HistoryEvicted`, or the replica would mistake a
 /// missing file for lost history. It then calls [`Reclaimer::on_evicted`] for each deleted slice.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Eviction {
     /// The last v2 index in the slices.
     pub through: V2Index,

@@ -16,7 +16,6 @@ const ROWS_PER_GARBAGE_MAX: u64 = 16;
 
 /// The sizes that the policy depends on, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ValueUsage {
     /// All values in the files.
     pub stored_bytes: u64,
@@ -77,7 +76,6 @@ impl ValueUsage {
 
 /// A value file, as a collection has found it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ValueFile {
     /// Identifies the file.
     pub number: u32,
@@ -117,7 +115,6 @@ impl ValueFile {
 
 /// How much garbage a collection removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Collection {
     /// Enough to shrink the files to `target_bytes`.
     Routine {

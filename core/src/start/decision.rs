@@ -4,7 +4,6 @@ use core::fmt;
 
 /// A fact that is gathered only when it matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Need {
     /// [`Facts::log`](super::Facts::log), which takes as long as loading the store.
     Log,
@@ -16,7 +15,6 @@ pub enum Need {
 
 /// The action that a start takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Action {
     /// Continue as the member that the directory holds.
     Resume,
@@ -40,7 +38,6 @@ pub enum Action {
 
 /// An [`Action`] with its reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Decision {
     /// Resume, since the directory is initialized.
     Resume,

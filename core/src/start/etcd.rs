@@ -9,7 +9,6 @@ use super::{Decision, Facts};
 
 /// A directory that is or was etcd's.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct EtcdDirectory {
     /// Its path.
     pub path: String,
@@ -25,7 +24,6 @@ pub struct EtcdDirectory {
 
 /// etcd's files, compared with the member's record of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum EtcdData {
     /// There are none.
     #[default]
@@ -38,7 +36,6 @@ pub enum EtcdData {
 
 /// The state of the subdirectory for a conversion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Conversion {
     /// It does not exist.
     #[default]

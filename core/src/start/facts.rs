@@ -8,7 +8,6 @@ use crate::ids::Index;
 
 /// The input of [`decide`](super::decide).
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Facts {
     /// The configuration.
     pub flags: Flags,
@@ -35,7 +34,6 @@ pub struct Facts {
 
 /// The settings that bear on the decision.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Flags {
     /// `--proxy`.
     pub is_proxy: bool,
@@ -60,7 +58,6 @@ pub struct Flags {
 /// The permission for the first start of a cluster from `quoratectl init`, whose configuration says
 /// `existing`. It is a file, which the first start uses up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Permit {
     /// There is none, and the configuration is not from `init`.
     #[default]
@@ -78,7 +75,6 @@ impl Permit {
 
 /// Which member is to force a new cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Force {
     /// None is.
     #[default]
@@ -91,7 +87,6 @@ pub enum Force {
 
 /// The contents of the data directory.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Directory {
     /// Its absolute path.
     pub path: String,
@@ -115,7 +110,6 @@ pub struct Directory {
 
 /// How far a data directory has been set up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Stage {
     /// It is missing or empty, or was only formatted.
     #[default]
@@ -132,7 +126,6 @@ pub enum Stage {
 
 /// The record that another cluster has replaced a directory's own.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Replacement {
     /// That cluster's ID, unless the record is unreadable.
     pub cluster_id: Option<u64>,
@@ -142,7 +135,6 @@ pub struct Replacement {
 
 /// How a start compares with the previous one that is recorded in the directory.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct LastStart {
     /// Whether that start had `--force-new-cluster`.
     pub had_force: bool,
@@ -162,7 +154,6 @@ pub struct LastStart {
 
 /// Whether a directory is the one that the previous start used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Files {
     /// It is, though it may have been renamed.
     #[default]
@@ -175,7 +166,6 @@ pub enum Files {
 
 /// Data in a directory that the member would not use.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct OtherData {
     /// That directory.
     pub path: String,
@@ -199,7 +189,6 @@ impl OtherData {
 
 /// The contents of another directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum OtherKind {
     /// A member's data.
     Quorate,
@@ -215,7 +204,6 @@ pub enum OtherKind {
 
 /// The facts from the checkpoint and the log.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Log {
     /// Whether the cluster has no other member.
     pub is_only_member: bool,
@@ -231,7 +219,6 @@ pub struct Log {
 
 /// The result when the other members dial this member's peer URLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Address {
     /// An address on which this process listens.
     Own,
@@ -243,7 +230,6 @@ pub enum Address {
 
 /// Another member, and its response to a query.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Peer {
     /// Its peer URL.
     pub url: String,
@@ -263,7 +249,6 @@ pub struct Peer {
 
 /// The process behind a peer URL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PeerState {
     /// Nothing that has data and responds.
     #[default]

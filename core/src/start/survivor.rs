@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 /// What a forced survivor reports about its cluster. It is part of the peer protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Standing {
     /// The IDs of the clusters that it has replaced, in this recovery and in earlier ones.
     pub replaced: Vec<u64>,

@@ -49,7 +49,6 @@ pub const INDEX_MAX: u64 = 1 << 52;
 ///
 /// The encoding is part of the file format: variants are only appended, and never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Record {
     /// A key.
     Key {

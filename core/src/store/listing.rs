@@ -25,7 +25,6 @@ pub struct Listing {
 
 /// One node of a [`Listing`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Listed {
     /// Levels below the listed directory: 1 for its direct children.
     pub depth: usize,

@@ -16,7 +16,6 @@ use crate::ids::ChangeId;
 /// [`RowKey`] and [`Row`] are public, exhaustive enums and cannot gain variants, so a new kind of
 /// state gets a variant here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SystemTable {
     /// One row: the cluster format and the membership.
     Cluster,

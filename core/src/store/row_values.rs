@@ -9,7 +9,6 @@ use crate::ids::V2Index;
 
 /// A kind of row that can hold clients' values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RowKind {
     /// A [`KeyRow`](super::KeyRow).
     Key,
@@ -21,7 +20,6 @@ pub enum RowKind {
 
 /// A value in an encoded row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RowValue<'a> {
     /// The v2 index of its write. It is zero for the reserved rows of the key table.
     pub written: V2Index,

@@ -21,7 +21,6 @@ const APPENDED_NAME_BYTES: u64 = 21;
 
 /// The keys and bytes under a prefix, as its quota counts them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Usage {
     /// The size of its keys and directories, as in [`Store::live_bytes`].
     pub bytes: u64,

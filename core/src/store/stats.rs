@@ -43,7 +43,6 @@ pub struct StoreStats {
 
 /// The counters of v3 leases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LeaseStats {
     /// Leases granted.
     pub granted: u64,

@@ -62,7 +62,6 @@ impl Default for WalLimits {
 
 /// The progress of [`Wal::purge`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum LogPurge {
     /// No file holds an entry through the purge's index.
     Done,

@@ -295,10 +295,10 @@ impl World {
                     };
                     self.sent.insert(digest(&packet), Rc::new(packet));
                 }
-                BootstrapOutput::Born(record) => {
+                BootstrapOutput::Initialized(record) => {
                     assert_eq!(member.disk.record.as_ref(), Some(&record));
                     assert!(
-                        member.disk.born,
+                        member.disk.is_initialized,
                         "initialization is durable before it is reported"
                     );
                     member.initialized = Some(record);
@@ -319,7 +319,7 @@ impl World {
             .filter_map(|member| member.initialized.as_ref())
             .collect();
         for record in &initialized {
-            for identity in &record.founders {
+            for identity in &record.initial_members {
                 let hash = BootstrapRecord::hash(record);
                 let confirmed = self.stored_records.contains(&(identity.disk, hash));
                 assert!(
@@ -330,7 +330,7 @@ impl World {
             }
             for other in &initialized {
                 let shares_a_disk = record
-                    .founders
+                    .initial_members
                     .iter()
                     .any(|identity| other.names(identity.disk));
                 assert!(
@@ -359,8 +359,11 @@ impl Packet {
     }
 }
 
-const fn handshake(challenge: u64, founder: MemberIdentity) -> BootstrapInput {
-    BootstrapInput::Handshake { challenge, founder }
+const fn handshake(challenge: u64, identity: MemberIdentity) -> BootstrapInput {
+    BootstrapInput::Handshake {
+        challenge,
+        identity,
+    }
 }
 
 fn digest(value: &impl Hash) -> u64 {

@@ -39,7 +39,7 @@ const CHECKSUM_FIELD: Range<usize> = 6..HEADER_BYTES;
 
 fn message(body: MessageBody) -> Message {
     Message {
-        birth: 0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10,
+        bootstrap: 0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10,
         from_disk: DiskId(1),
         to_disk: DiskId(u128::MAX),
         term: Term(300),

@@ -10,12 +10,12 @@ use crate::narrow::{below, narrow_command, stays_huge};
 pub(super) fn forge(receiver: &Member, from: NodeId, message: Message) -> (NodeId, Message) {
     let (bootstrap, raft) = (receiver.bootstrap(), receiver.replica().raft());
     let from = receiver.narrow_node_id(from);
-    let disk_of = |node| Some(bootstrap.founder(node)?.disk);
+    let disk_of = |node| Some(bootstrap.initial_member(node)?.disk);
     let mut body = message.body;
     make_plausible(&mut body, raft);
     let term = near_term(message.term, raft);
     // One in eight keeps its arbitrary cluster and disk IDs.
-    let message = if message.birth.is_multiple_of(8) {
+    let message = if message.bootstrap.is_multiple_of(8) {
         Message {
             term,
             body,
@@ -23,7 +23,7 @@ pub(super) fn forge(receiver: &Member, from: NodeId, message: Message) -> (NodeI
         }
     } else {
         Message {
-            birth: bootstrap.hash(),
+            bootstrap: bootstrap.hash(),
             from_disk: disk_of(from).unwrap_or(message.from_disk),
             to_disk: disk_of(raft.id()).expect("the receiver is a member"),
             term,

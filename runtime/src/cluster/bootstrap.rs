@@ -39,9 +39,9 @@ pub(crate) fn bootstrap(
                     bootstrap.step(BootstrapInput::Persisted);
                 }
                 BootstrapOutput::Send { to, confirmation } => peers.confirm(to, confirmation),
-                BootstrapOutput::Born(record) => {
+                BootstrapOutput::Initialized(record) => {
                     info!(
-                        members = record.founders.len(),
+                        members = record.initial_members.len(),
                         cluster = format_args!("{:x}", record.cluster_id()),
                         "cluster bootstrapped: all initial members confirmed"
                     );
@@ -79,7 +79,7 @@ pub(super) fn step(bootstrap: &mut Bootstrap, arrival: Arrival) {
     {
         bootstrap.step(BootstrapInput::Handshake {
             challenge,
-            founder: initial_member,
+            identity: initial_member,
         });
     } else if let Arrival::Confirmation {
         from,

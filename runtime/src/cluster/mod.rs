@@ -50,7 +50,7 @@ pub(crate) fn initialize_and_recover(
 ) -> Result<Option<(RecoveredState, Peers)>, StartError> {
     let (data_dir, options) = (context.data_dir, context.options);
     let mut peers = None;
-    if !state.born && options.force_new_cluster {
+    if !state.is_initialized && options.force_new_cluster {
         // Beforehand, or a crash just after the initialization would make the flag look new.
         data_dir.record_start(options)?;
     }

@@ -168,13 +168,13 @@ impl Peers {
         record: &BootstrapRecord,
         arrival: Arrival,
     ) {
-        // After a restart or a join, create the protocol's state as already completed (`born`).
+        // After a restart or a join, create the protocol's state as already completed (`is_initialized`).
         let mut bootstrap = self.responder.take().unwrap_or_else(|| {
             let (token, me) = (record.token.clone(), self.options.me.clone());
             let names = [me.name.clone()].into();
             let state = BootstrapState {
                 record: Some(record.clone()),
-                born: true,
+                is_initialized: true,
             };
             Bootstrap::new(token, me, names, state, bootstrap::RESEND_INTERVAL, now)
         });
@@ -188,7 +188,7 @@ impl Peers {
             match output {
                 BootstrapOutput::Send { to, confirmation } => self.confirm(to, confirmation),
                 BootstrapOutput::Error(error) => error!("{error}"),
-                BootstrapOutput::Born(_) => {}
+                BootstrapOutput::Initialized(_) => {}
                 BootstrapOutput::Persist(_) => unreachable!("the record is final after bootstrap"),
             }
         }

@@ -61,7 +61,7 @@ impl Node {
 
     /// The initial members. See [`Node::membership`] for the current ones.
     #[must_use]
-    pub fn birth(&self) -> &BootstrapRecord {
+    pub fn bootstrap_record(&self) -> &BootstrapRecord {
         &self.shared.bootstrap
     }
 

@@ -115,7 +115,10 @@ impl DataDir {
     /// Marks this member as initialized, in the cluster of `record`.
     pub(crate) fn set_initialized(&self, record: BootstrapRecord) -> Result<(), StartError> {
         let record = Some(record);
-        self.set_bootstrap(&BootstrapState { record, born: true })
+        self.set_bootstrap(&BootstrapState {
+            record,
+            is_initialized: true,
+        })
     }
 
     fn format(&self, options: &Options) -> Result<(), StartError> {

@@ -51,7 +51,7 @@ impl Enrollment {
 
     fn of_initial_member(bootstrap: BootstrapRecord, identity: &Identity) -> Option<Self> {
         let node = bootstrap.node_of(identity.disk)?;
-        let me = bootstrap.founder(node)?.clone();
+        let me = bootstrap.initial_member(node)?.clone();
         (Some(me.key) == identity.public_key()).then_some(Self {
             bootstrap,
             node,
@@ -65,7 +65,7 @@ impl Enrollment {
         let claimed = member.identity.as_ref()?;
         let has_key = Some(claimed.key) == identity.public_key();
         (has_key && ticket.is_valid_for(identity.disk)).then(|| Self {
-            bootstrap: ticket.birth.clone(),
+            bootstrap: ticket.bootstrap.clone(),
             node: ticket.node,
             me: MemberIdentity {
                 name: claimed.name.clone(),
@@ -96,7 +96,7 @@ impl DataDir {
         self.upgrade_format(ticket.membership.format())?;
         self.store(TICKET, ticket)?;
         // Written last: until then a restart joins again.
-        self.set_initialized(ticket.birth.clone())?;
+        self.set_initialized(ticket.bootstrap.clone())?;
         Ok(true)
     }
 }

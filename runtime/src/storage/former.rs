@@ -47,7 +47,10 @@ impl Former {
                 continue;
             };
             let mut peer_urls = member.peer_urls.clone();
-            if let Some(me) = new.node_of(identity.disk).and_then(|it| new.founder(it)) {
+            if let Some(me) = new
+                .node_of(identity.disk)
+                .and_then(|it| new.initial_member(it))
+            {
                 standing.has_moved = !me.peer_urls.iter().any(|it| peer_urls.contains(it));
                 continue;
             }

@@ -159,7 +159,7 @@ async fn the_view_and_the_metrics_name_the_leader() {
     assert_eq!(status.id, node.id());
     assert_eq!(status.revision, V2Index(5));
     assert_ne!(node.cluster_id(), 0);
-    assert_eq!(node.birth().founders[0].name, "default");
+    assert_eq!(node.bootstrap_record().initial_members[0].name, "default");
     let text = node.metrics().encode();
     for line in [
         "etcd_server_has_leader 1",

@@ -310,7 +310,7 @@ async fn a_replaced_member_reports_its_successor() {
 async fn an_interrupted_force_is_finished_by_the_next_start() {
     let mut a = Host::first("a").await;
     let mut b = a.add(Host::new("b")).await;
-    let old = a.node().birth().clone();
+    let old = a.node().bootstrap_record().clone();
     a.kill().await;
     b.kill().await;
     // A directory in the way fails the last write, after the tables and the WAL have changed.
@@ -321,7 +321,7 @@ async fn an_interrupted_force_is_finished_by_the_next_start() {
     fs::remove_dir(&obstacle).expect("removed");
     a.options.force_new_cluster = false;
     a.start().await;
-    assert_ne!(a.node().birth(), &old);
+    assert_ne!(a.node().bootstrap_record(), &old);
     a.wait_for_key("/first").await;
 }
 

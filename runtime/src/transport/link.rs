@@ -255,7 +255,7 @@ impl Link {
     pub(super) fn control(&self, control: Control) {
         let bytes = match &control {
             Control::Confirm(confirmation) => {
-                let initial_members = confirmation.record.iter().map(|r| r.founders.len());
+                let initial_members = confirmation.record.iter().map(|r| r.initial_members.len());
                 FIXED_BYTES * (1 + initial_members.sum::<usize>())
             }
             Control::Initialized { .. } | Control::Secret(_) => FIXED_BYTES,

@@ -111,7 +111,7 @@ impl Cluster {
 
     /// Checks that the flags for a new cluster are consistent, and returns the first inconsistency.
     /// They are irrelevant once the member is initialized.
-    pub fn check_founders(&self) -> Result<(), UsageError> {
+    pub fn check_initial_members(&self) -> Result<(), UsageError> {
         if self.way != BootstrapMethod::Listed {
             return Ok(());
         }

@@ -306,7 +306,7 @@ fn three_member_flags<'a>(more: &[&'a str]) -> Vec<&'a str> {
 }
 
 fn check_initial_members_refused(args: &[&str], expected: &str) {
-    let error = options(args, &[]).cluster.check_founders();
+    let error = options(args, &[]).cluster.check_initial_members();
     let error = error.expect_err("the initial cluster is invalid");
     assert_eq!(error.to_string(), expected, "{args:?}");
 }
@@ -314,13 +314,13 @@ fn check_initial_members_refused(args: &[&str], expected: &str) {
 #[test]
 fn initial_members_are_read_from_the_flag() {
     let three = options(&three_member_flags(&[]), &[]).cluster;
-    assert_eq!(three.check_founders(), Ok(()));
+    assert_eq!(three.check_initial_members(), Ok(()));
     assert_eq!(three.members["a"], ["http://h:1", "http://h:4"]);
     assert_eq!(three.members["c"], ["http://h:3"]);
     assert_eq!(three.members.len(), 3);
     assert_eq!(three.listen.len(), 2);
     let alone = options(&["--name=x"], &[]).cluster;
-    assert_eq!(alone.check_founders(), Ok(()));
+    assert_eq!(alone.check_initial_members(), Ok(()));
     assert_eq!(alone.members["x"], ["http://localhost:2380"]);
     for text in ["a", "=http://h:1"] {
         let expected =
@@ -337,7 +337,7 @@ fn an_advertised_host_name_matches_its_address_in_the_initial_cluster() {
         "--initial-advertise-peer-urls=http://localhost:2380",
     ];
     let cluster = options(&args, &[]).cluster;
-    assert_eq!(cluster.check_founders(), Ok(()));
+    assert_eq!(cluster.check_initial_members(), Ok(()));
 }
 
 #[test]

@@ -64,7 +64,7 @@ impl Found {
         let outcome = exchange::agree(&converter, converted, settings).await;
         if outcome.map_err(failed)? == Outcome::Join {
             // Joining relies on the flags that list the initial members, so validate them.
-            settings.cluster.check_founders()?;
+            settings.cluster.check_initial_members()?;
         }
         Ok(())
     }

@@ -94,7 +94,7 @@ impl Plan {
             Some((_, Action::Proxy | Action::Convert | Action::Force)) => {}
             _ if self.takes_members_from_flags() => {
                 self.settings.cluster.adopt_listed_urls();
-                self.settings.cluster.check_founders()?;
+                self.settings.cluster.check_initial_members()?;
             }
             _ => {}
         }

@@ -33,7 +33,7 @@
 //! | X2, X3, X5 | `sim/tests` |
 //! | X4 | comparing `run --hash` on two architectures, manually |
 //! | R18 | nothing: quorate has no lease reads |
-//! | birth (cluster bootstrap) | [`bootstrap`](crate::world::cluster::bootstrap) |
+//! | bootstrap | [`bootstrap`](crate::world::cluster::bootstrap) |
 //! | codec, wal, peer-fault, panic | production code rejecting its own data, or panicking |
 
 pub mod blackbox;

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 /// A cluster's part in a move. Variants are stored, so they are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum MoveRole {
     /// It takes only the writes that the move replays from etcd, and expires nothing.
     Copy,
@@ -16,7 +15,6 @@ pub enum MoveRole {
 
 /// The state of a move. Only a restore can create one, and once it has ended, it cannot return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct MoveState {
     /// The cluster's part.
     pub role: MoveRole,

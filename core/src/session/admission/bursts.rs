@@ -53,7 +53,6 @@ pub(super) struct FullLink {
 
 /// The limits for the next turn of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Allowance {
     /// The calls that may start.
     pub calls: usize,

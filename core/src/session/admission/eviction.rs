@@ -41,7 +41,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// A connection or request that must give up its memory.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Eviction<H> {
     /// The driver's handle to it.
     pub handle: H,
@@ -57,7 +56,6 @@ pub struct Eviction<H> {
 
 /// How a victim gives up its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Measure {
     /// End the request, and keep its connection if the protocol allows that.
     End,
@@ -69,7 +67,6 @@ pub enum Measure {
 
 /// The limit that causes an eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Cause {
     /// The budget.
     Memory,
@@ -81,7 +78,6 @@ pub enum Cause {
 
 /// The prospects of a new connection at the connection limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Vacancy {
     /// Wait briefly for another connection to close, and then try again.
     Expected,

@@ -63,7 +63,6 @@ const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long memory is held, which selects the level up to which it is granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum ChargeKind {
     /// Until a response or message is sent.
     Brief,
@@ -100,7 +99,6 @@ struct Lane {
 
 /// An action for the driver.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum AdmissionOutput<H, W> {
     /// The charge of this waiter has been added to its account.
     Granted(W),
@@ -112,7 +110,6 @@ pub enum AdmissionOutput<H, W> {
 
 /// A connection or request, as [`Admission::accounts`] lists it.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct OpenAccount<H> {
     /// The driver's handle to it.
     pub handle: H,

@@ -37,7 +37,6 @@ const USUAL_LAG_MAX: Duration = Duration::from_millis(30);
 
 /// A direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Direction {
     /// From the client.
     Input,

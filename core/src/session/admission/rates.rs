@@ -50,7 +50,6 @@ pub struct WaitId(u64);
 
 /// The counters of one rule at this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RuleCounts {
     /// The calls that its rate has admitted.
     pub calls: u64,

@@ -26,7 +26,6 @@ const ENTRY_BYTES: usize = 128;
 
 /// The size of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WriteWeight {
     /// The most puts and deletes that it can run.
     pub changes: usize,

@@ -57,7 +57,6 @@ impl<'a> Permissions<'a> {
 /// The kinds of node that a v2 request may act on at its path. A v3 grant can cover the key `/a`
 /// without the keys below `/a/`, or the reverse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NodeKinds {
     /// A key.
     pub key: bool,

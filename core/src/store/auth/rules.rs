@@ -21,7 +21,6 @@ pub(super) const HOLDER: &str = "";
 
 /// The limits of one prefix or user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Rule {
     /// The lowest positive number that was free when the rule was created.
     pub id: u32,
@@ -33,7 +32,6 @@ pub struct Rule {
 
 /// The prefix or user of a rule. Variants are stored, so they are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Subject {
     /// The keys that start with these bytes.
     Prefix(Value),
@@ -43,7 +41,6 @@ pub enum Subject {
 
 /// The quota and rates of a rule. `None` is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Allowance {
     /// The quota for [`Usage::bytes`](crate::store::Usage::bytes).
     pub bytes: Option<u64>,
@@ -57,7 +54,6 @@ pub struct Allowance {
 
 /// Why a rule cannot be set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RuleError {
     /// The prefix or user name is empty or too long.
     Name,

@@ -12,7 +12,6 @@ use crate::store::v3::KeyRange;
 /// The events of a slice, in which locators may stand in for large values. Only the [`SliceReader`]
 /// that made a locator can resolve it.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Outline {
     /// All events, in order.
     pub rows: SliceEvents,

@@ -22,7 +22,6 @@ const EVENT_BYTES: usize = 320;
 
 /// A member's history at one moment. Later changes to the store do not affect it.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct HistoryView {
     /// The last revision whose events are all included.
     pub revision: V3Revision,
@@ -37,7 +36,6 @@ pub struct HistoryView {
 
 /// A position in the events of a key range. It is the same on every member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HistoryPosition {
     /// The revision.
     pub revision: V3Revision,
@@ -47,7 +45,6 @@ pub struct HistoryPosition {
 
 /// Selects a page of changes.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct HistoryQuery {
     /// The keys.
     pub keys: KeyRange,
@@ -71,7 +68,6 @@ pub struct HistoryQuery {
 
 /// Consecutive changes, oldest first.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct HistoryPage {
     /// The changes.
     pub events: Vec<HistoryEvent>,
@@ -83,7 +79,6 @@ pub struct HistoryPage {
 
 /// A change to one key.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct HistoryEvent {
     /// The change as a watch reports it.
     pub change: WatchEvent,
@@ -105,7 +100,6 @@ pub struct HistoryEvent {
 
 /// A needed revision has left the history, or its file cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HistoryGone {
     /// The next revision that may be available.
     pub oldest: V3Revision,

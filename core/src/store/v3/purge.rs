@@ -18,7 +18,6 @@ use crate::work;
 
 /// The record of the latest purge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Purge {
     /// History has no events through this revision.
     pub revision: V3Revision,

@@ -106,7 +106,7 @@ impl Cluster {
         let ticket = self.replica(leader).join_ticket(id).unwrap();
         assert!(ticket.is_valid_for(disk));
         let setup = Setup::with_format(ClusterFormat::MAX);
-        let recovered = setup.recovered_state(&ticket.birth, id);
+        let recovered = setup.recovered_state(&ticket.bootstrap, id);
         let mut options = setup.options(id);
         options.ticket = Some(ticket);
         self.start(disk, recovered, options);

@@ -87,7 +87,7 @@ impl Member {
     /// Passes a message that member `from` has sent in `term`, without polling.
     pub(crate) fn receive(&mut self, from: u64, term: u64, body: MessageBody) {
         let message = Message {
-            birth: self.bootstrap.hash(),
+            bootstrap: self.bootstrap.hash(),
             from_disk: identity(from).disk,
             to_disk: identity(1).disk,
             term: Term(term),

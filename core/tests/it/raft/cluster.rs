@@ -146,7 +146,7 @@ impl RaftCluster {
         member.starts += 1;
         let opening = RaftOpening {
             id: node,
-            birth: BOOTSTRAP_HASH,
+            bootstrap: BOOTSTRAP_HASH,
             disks,
             configuration: self.configuration.clone(),
             hard_state: member.disk.hard_state,
@@ -402,7 +402,7 @@ pub(super) fn disk_id(node: NodeId) -> DiskId {
 
 pub(super) fn message(from: u64, to: u64, term: u64, body: MessageBody) -> Message {
     Message {
-        birth: BOOTSTRAP_HASH,
+        bootstrap: BOOTSTRAP_HASH,
         from_disk: disk_id(NodeId(from)),
         to_disk: disk_id(NodeId(to)),
         term: Term(term),

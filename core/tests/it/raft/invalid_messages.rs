@@ -10,7 +10,7 @@ use crate::fixtures::{append, conflict, id, matched};
 fn a_message_from_another_cluster_or_disk_is_ignored() {
     let body = || append(id(1, 1), &[entry(2, 9)], 2);
     let mut wrong_bootstrap = message(2, 1, 9, body());
-    wrong_bootstrap.birth += 1;
+    wrong_bootstrap.bootstrap += 1;
     let mut wrong_sender = message(2, 1, 9, body());
     wrong_sender.from_disk = disk_id(NodeId(3));
     let mut wrong_receiver = message(2, 1, 9, body());

@@ -145,7 +145,7 @@ impl DataDir {
         let Restored { checksum, .. } = self.load(RESTORED)?;
         // An initial member's proposal is the upper half of its disk ID.
         let proposals = bootstrap
-            .founders
+            .initial_members
             .iter()
             .map(|member| (member.disk.0 >> 64) as u64);
         let index = proposals.max().unwrap_or(0);

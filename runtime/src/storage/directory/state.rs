@@ -52,7 +52,7 @@ impl DirectoryState {
         Ok(Self {
             is_formatted: true,
             is_restored,
-            is_initialized: bootstrap.born,
+            is_initialized: bootstrap.is_initialized,
             bootstrap_token: bootstrap.record.map(|record| record.token),
             has_format_5: layout.allows_value_files(),
         })
@@ -69,7 +69,7 @@ pub fn is_formatted(path: &Path) -> bool {
 /// Returns `false` for an unreadable directory, whose error is reported when it is opened.
 #[must_use]
 pub fn is_initialized(path: &Path) -> bool {
-    bootstrap_state(path).is_some_and(|state| state.born)
+    bootstrap_state(path).is_some_and(|state| state.is_initialized)
 }
 
 /// The token in the bootstrap record at `path`. Once there is one, the other initial members may

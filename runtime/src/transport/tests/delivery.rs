@@ -85,7 +85,7 @@ fn confirmation(record: &BootstrapRecord) -> Confirmation {
     Confirmation {
         hash: record.hash(),
         record: Some(record.clone()),
-        born: false,
+        is_initialized: false,
     }
 }
 
@@ -330,14 +330,14 @@ async fn a_wiped_member_may_query_but_sends_no_raft_messages() {
     let request = Confirmation {
         hash: 5,
         record: None,
-        born: false,
+        is_initialized: false,
     };
     wiped.wait_connected("a").await;
     wiped.transport().confirm("a".to_owned(), request.clone());
     let expected = ("b".to_owned(), wiped.me().disk, request.clone());
     assert_eq!(next_confirmation(&mut a).await, expected);
     let answer = Confirmation {
-        born: true,
+        is_initialized: true,
         ..confirmation(&record)
     };
     a.transport().confirm("b".to_owned(), answer.clone());

@@ -261,7 +261,7 @@ fn initial_member(name: &str, identity: &Identity, url: String) -> MemberIdentit
 
 fn message(number: u64) -> Message {
     Message {
-        birth: 1,
+        bootstrap: 1,
         from_disk: DiskId(1),
         to_disk: DiskId(2),
         term: Term(number),

@@ -28,7 +28,7 @@ fn etcds_sample_file_is_accepted() {
     let options = options(&[&sample.flag()], &[]);
     assert_eq!(options.cluster.name, "default");
     assert_eq!(options.listen[0].url, "http://localhost:2379");
-    assert_eq!(options.cluster.check_founders(), Ok(()));
+    assert_eq!(options.cluster.check_initial_members(), Ok(()));
     assert_eq!(options.warnings.len(), 1, "{:?}", options.warnings);
     assert!(options.warnings[0].starts_with("ignoring flags that have no effect in quorate: --"));
 }

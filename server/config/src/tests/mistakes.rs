@@ -5,7 +5,7 @@ use super::*;
 /// The message for these flags: a parse error, a bootstrap error, or else the warnings.
 fn message_for(args: &[&str], environment: &[(&str, &str)]) -> String {
     match parse_args(args, environment) {
-        Ok(Invocation::Serve(options)) => match options.cluster.check_founders() {
+        Ok(Invocation::Serve(options)) => match options.cluster.check_initial_members() {
             Ok(()) => options.warnings.join("\n"),
             Err(error) => error.to_string(),
         },

@@ -44,7 +44,7 @@ impl Configuration {
         let Invocation::Serve(server) = parsed.map_err(Error::new)? else {
             unreachable!("this flag describes a member");
         };
-        server.cluster.check_founders().map_err(Error::new)?;
+        server.cluster.check_initial_members().map_err(Error::new)?;
         if server.force_new_cluster && server.cluster.members.len() > 1 {
             return Err(in_file(file)(
                 "with force-new-cluster, this member would serve the restored data alone; remove \

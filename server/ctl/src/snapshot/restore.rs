@@ -283,7 +283,7 @@ impl Restore {
         if let (None, Some(listed)) = (advertised, cluster.members.get(&self.name)) {
             cluster.peer_urls.clone_from(listed);
         }
-        cluster.check_founders().map_err(Error::new)?;
+        cluster.check_initial_members().map_err(Error::new)?;
         Ok(Some(cluster.members))
     }
 }

@@ -72,7 +72,6 @@ pub struct Budget {
 
 /// A [`Budget`], and the bounds that need a running cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Bounds {
     /// Elections, faults and operations.
     pub budget: Budget,

@@ -46,7 +46,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The property: members bootstrap with the same record or get an error, and none uses a record
 /// that one of its listed disks never stored.
-const ID: &str = "birth";
+const ID: &str = "bootstrap";
 
 /// Simulates the bootstrap of several clusters, and adds the rare situations reached to `marks`.
 ///
@@ -325,7 +325,7 @@ impl Bootstrapping {
             .insert(initial_member.name.clone(), initial_member.disk);
         member.bootstrap.step(BootstrapInput::Handshake {
             challenge,
-            founder: initial_member,
+            identity: initial_member,
         });
         self.poll(index)
     }
@@ -420,7 +420,7 @@ impl Bootstrapping {
                     };
                     self.packets.push(packet);
                 }
-                BootstrapOutput::Born(record) => {
+                BootstrapOutput::Initialized(record) => {
                     let disk = &member.disk;
                     let is_durable = is_initialized(disk) && disk.record.as_ref() == Some(&record);
                     ensure(is_durable, ID, &[index], || {
@@ -449,7 +449,7 @@ impl Bootstrapping {
             let never_stored = |initial_member: &&MemberIdentity| {
                 !self.stored_records.contains(&(initial_member.disk, hash))
             };
-            let missing = record.founders.iter().find(never_stored);
+            let missing = record.initial_members.iter().find(never_stored);
             ensure(missing.is_none(), ID, &[], || {
                 format!("bootstrapped with {record:?}, which {missing:?} never stored")
             })?;
@@ -457,7 +457,10 @@ impl Bootstrapping {
                 continue;
             }
             for other in initialized.iter().filter(|other| *other != record) {
-                let shared = record.founders.iter().find(|one| other.names(one.disk));
+                let shared = record
+                    .initial_members
+                    .iter()
+                    .find(|one| other.names(one.disk));
                 ensure(shared.is_none(), ID, &[], || {
                     format!("{shared:?} is in two clusters: {record:?} and {other:?}")
                 })?;
@@ -507,11 +510,11 @@ impl Bootstrapping {
 }
 
 const fn is_initialized(disk: &BootstrapState) -> bool {
-    disk.born
+    disk.is_initialized
 }
 
 const fn is_final(confirmation: &Confirmation) -> bool {
-    confirmation.born
+    confirmation.is_initialized
 }
 
 fn name(index: usize) -> String {

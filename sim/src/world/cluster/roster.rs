@@ -53,7 +53,7 @@ impl Roster {
     pub(in crate::world) fn new(bootstrap: &BootstrapRecord, ids: &[NodeId]) -> Self {
         Self {
             ids: ids.to_vec(),
-            initial_members: bootstrap.founders.len(),
+            initial_members: bootstrap.initial_members.len(),
             applied: LogId::ZERO,
             committed: Arc::new(Membership::initial(bootstrap)),
             proposed: Vec::new(),

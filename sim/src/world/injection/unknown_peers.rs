@@ -78,7 +78,7 @@ impl Nodes {
             MessageBody::ReadIndexReply { nonce, index },
         ];
         let message = Message {
-            birth: cluster_hash,
+            bootstrap: cluster_hash,
             from_disk,
             to_disk,
             term: Term(raft.hard_state().term.0 + draw.below(3)),

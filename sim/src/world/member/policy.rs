@@ -1,7 +1,7 @@
 //! Chooses each member's [`Policy`]: production's, with values lowered at random (P12), so that a
 //! short run reaches the code beyond each limit.
 //!
-//! One run in ten has no policy, like a program that embeds the library without setting one.
+//! One run in ten has no policy, like a program that embeds the library and turns it all off.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;

@@ -11,7 +11,6 @@ use crate::env::clock::Time;
 
 /// A request of either API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Call {
     /// A request to the KV or Lease service.
     V3(Request),
@@ -37,7 +36,6 @@ pub enum Call {
 
 /// A response that states the outcome of a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Response {
     /// The revision in the header, and the result.
     V3(i64, Reply),
