@@ -85,17 +85,22 @@
 //! |---|---|
 //! | [`replica`] | One member, and the inputs and outputs that drive it |
 //! | [`protocol`] | Commands, log entries, peer messages and errors |
-//! | [`session`] | Per-client machines: authorization, watch streams, locks and elections |
 //! | [`raft`] | Elections, replication, linearizable reads and durability tracking |
 //! | [`membership`] | Members, their identities, the cluster format, and the admission of peers |
 //! | [`store`] | The state machine: keys, leases, history, watches and cached responses |
 //! | [`wal`] | The write-ahead log and its recovery, over a small file system trait |
 //! | [`codec`] | Encoding of messages, writes and snapshots |
 //! | [`snapshot`] | The resumable snapshot transfer protocol, its sender and its receiver |
-//! | [`space`] | The disk-space policy: eviction, compaction, the reserve and the quota alarm |
-//! | [`hash_check`] | Compares state hashes between members, and raises the `CORRUPT` alarm |
-//! | [`start`] | Decides whether a process resumes, bootstraps, joins, recovers or refuses |
 //! | [`Bootstrap`] | Makes the initial members agree on a [`BootstrapRecord`] |
+//!
+//! These modules serve only quorate's own programs:
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `session` | Per-client machines: authorization, watch streams, locks and elections |
+//! | `space` | The disk-space policy: eviction, compaction, the reserve and the quota alarm |
+//! | `hash_check` | Compares state hashes between members, and raises the `CORRUPT` alarm |
+//! | `start` | Decides whether a process resumes, bootstraps, joins, recovers or refuses |
 //!
 //! # Glossary
 //!
@@ -153,25 +158,31 @@ mod bootstrap;
 pub mod codec;
 mod config;
 mod encoding;
-pub mod hash_check;
 mod ids;
 pub mod membership;
 pub mod protocol;
-// Public only for quorate-runtime, and no part of the API.
-#[doc(hidden)]
-pub mod queue_map;
 pub mod raft;
 pub mod replica;
-pub mod rng;
-pub mod session;
 pub mod snapshot;
-pub mod space;
-pub mod start;
 pub mod store;
 mod thresholds;
 pub mod time;
 pub mod wal;
 mod work;
+
+// Public only for the runtime, the server and the simulator, and no part of the API.
+#[doc(hidden)]
+pub mod hash_check;
+#[doc(hidden)]
+pub mod queue_map;
+#[doc(hidden)]
+pub mod rng;
+#[doc(hidden)]
+pub mod session;
+#[doc(hidden)]
+pub mod space;
+#[doc(hidden)]
+pub mod start;
 
 pub use bootstrap::{
     Bootstrap, BootstrapInput, BootstrapOutput, BootstrapState, Confirmation, InitialClusterError,

@@ -83,7 +83,6 @@ impl Inspection {
             }
             Need::Address => self.facts.address = Some(self.query_own_urls()?),
             Need::Peers => self.facts.peers = Some(self.query_peers()?),
-            _ => unreachable!("the runtime gathers every fact"),
         }
         Ok(())
     }

@@ -26,7 +26,6 @@ macro_rules! match_every_kind {
         #[deny(unreachable_patterns)]
         match $kind {
             $(InputKind::$name => $arm,)*
-            _ => unreachable!("every kind has an arm"),
         }
     }};
 }

@@ -69,7 +69,6 @@ impl Driver {
                         self.has_outputs = true;
                     }
                 }
-                unknown => error!(?unknown, "quorate-core is newer than quorate-runtime"),
             }
         }
         let can_respond = |id| self.peers.transport().is_some_and(|it| it.is_connected(id));

@@ -139,7 +139,7 @@ fn join_reply(refusal: JoinRefusal, urls: &[String]) -> JoinReply {
         )),
         JoinRefusal::AlreadyClaimed => JoinReply::AlreadyClaimed,
         JoinRefusal::Invalid(error) => JoinReply::Refused(error.to_string()),
-        JoinRefusal::Superseded | _ => JoinReply::Unavailable("the membership changed".to_owned()),
+        JoinRefusal::Superseded => JoinReply::Unavailable("the membership changed".to_owned()),
     }
 }
 

@@ -45,6 +45,39 @@ pub enum DefragmentError {
     Disk(String),
 }
 
+impl Node {
+    /// Adds a member and returns its ID. It becomes a voter once it has started and caught up,
+    /// unless `learner` is set.
+    ///
+    /// # Errors
+    /// As [`Node::change_membership`].
+    pub async fn add_member(
+        &self,
+        peer_urls: Vec<String>,
+        learner: bool,
+    ) -> Result<NodeId, RequestError> {
+        let id = NodeId(seed().max(1));
+        self.change_membership(MembershipChange::Add {
+            id,
+            peer_urls,
+            learner,
+        })
+        .await?;
+        Ok(id)
+    }
+
+    /// Changes the membership, through any member. Returns once this member has applied the change.
+    ///
+    /// # Errors
+    /// As [`Node::propose`]. A refusal is `Store` with the reason `Refusal::Membership`.
+    pub async fn change_membership(&self, change: MembershipChange) -> Result<(), RequestError> {
+        let (reply, response) = oneshot::channel();
+        let reply = Reply::Plain(reply);
+        self.offer(Mail::ChangeMembership { change, reply })?;
+        response.await.map_err(|_| RequestError::Dropped)?.map(drop)
+    }
+}
+
 #[doc(hidden)]
 impl Node {
     /// This member's ID.
@@ -102,37 +135,6 @@ impl Node {
     #[must_use]
     pub fn is_removed(&self) -> bool {
         self.shared.is_removed.load(Ordering::SeqCst)
-    }
-
-    /// Adds a member and returns its ID. It becomes a voter once it has started and caught up,
-    /// unless `learner` is set.
-    ///
-    /// # Errors
-    /// As [`Node::change_membership`].
-    pub async fn add_member(
-        &self,
-        peer_urls: Vec<String>,
-        learner: bool,
-    ) -> Result<NodeId, RequestError> {
-        let id = NodeId(seed().max(1));
-        self.change_membership(MembershipChange::Add {
-            id,
-            peer_urls,
-            learner,
-        })
-        .await?;
-        Ok(id)
-    }
-
-    /// Changes the membership, through any member. Returns once this member has applied the change.
-    ///
-    /// # Errors
-    /// As [`Node::propose`]. A refusal is `Store` with the reason `Refusal::Membership`.
-    pub async fn change_membership(&self, change: MembershipChange) -> Result<(), RequestError> {
-        let (reply, response) = oneshot::channel();
-        let reply = Reply::Plain(reply);
-        self.offer(Mail::ChangeMembership { change, reply })?;
-        response.await.map_err(|_| RequestError::Dropped)?.map(drop)
     }
 
     /// Transfers this member's leadership, and waits until `to` is the leader.

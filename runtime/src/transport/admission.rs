@@ -161,7 +161,7 @@ impl Network {
             Rejection::Unknown if self.cluster.get().is_none() => {
                 format!("{name} is not in the --initial-cluster of {me}")
             }
-            Rejection::Unknown | _ => format!(
+            Rejection::Unknown => format!(
                 "{name} is not a member known to {me}: a new member needs `member add` and \
                  --initial-cluster-state existing"
             ),

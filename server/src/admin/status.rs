@@ -199,6 +199,6 @@ fn roles(member: &Member, view: &View, diagnostics: &Diagnostics) -> Roles {
         voters: applied.voters.iter().map(ToString::to_string).collect(),
         future_voters: future.map(|(id, _)| id.to_string()).collect(),
         changing: applied.is_joint() || view.status.configuration != *applied,
-        demotion_obstacle: member.monitoring.health.demotion_obstacle(diagnostics),
+        demotion_obstacle: member.monitoring.health.demotion_obstacle(),
     }
 }

@@ -316,12 +316,12 @@ impl Budget {
         let limit = match eviction.cause {
             Cause::Connections => Limit::Connections,
             Cause::Backstop => Limit::Backstop,
-            Cause::Memory | _ => Limit::Memory,
+            Cause::Memory => Limit::Memory,
         };
         let action = match eviction.measure {
             Measure::End => Action::Ended,
             Measure::Drain => Action::Drained,
-            Measure::Close | _ => Action::Closed,
+            Measure::Close => Action::Closed,
         };
         if eviction.is_displaced {
             self.metrics.displaced.inc();

@@ -217,7 +217,7 @@ impl From<Denial> for AuthError {
             Denial::InvalidCredentials => Self::InvalidToken,
             Denial::Outdated => Self::Outdated,
             Denial::Moving => Self::Moving,
-            Denial::Forbidden | _ => Self::PermissionDenied,
+            Denial::Forbidden => Self::PermissionDenied,
         }
     }
 }

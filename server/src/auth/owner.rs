@@ -57,7 +57,7 @@ pub(crate) fn identify(
     let user_of = |identity: Identity<'_>| match identity {
         Identity::User(name) | Identity::Certificate(name) => User::Named(name.to_owned()),
         Identity::Anonymous => User::Anonymous,
-        Identity::Invalid | _ => User::Unverified,
+        Identity::Invalid => User::Unverified,
     };
     let auth = node.auth();
     let [agent, token, other] = [metadata.user_agent, metadata.token, metadata.authorization]

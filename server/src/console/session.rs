@@ -20,7 +20,7 @@ pub(super) async fn serve(member: &Member, head: &Parts) -> Reply {
     let auth = node.recovered_auth().unwrap_or_else(|| node.auth());
     let user = match caller.identify(&auth) {
         Identity::User(name) | Identity::Certificate(name) => Some(name),
-        Identity::Anonymous | Identity::Invalid | _ => None,
+        Identity::Anonymous | Identity::Invalid => None,
     };
     let document = json!({
         "clusterId": format!("{:x}", node.cluster_id()),

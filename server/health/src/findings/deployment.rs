@@ -43,7 +43,7 @@ fn unfinished_move(survey: &Survey) -> Option<Note> {
     let effect = match newest.move_role? {
         MoveRole::Copy => "it is the copy, so it refuses clients' writes, and no lease expires",
         MoveRole::Handover => "no lease expires",
-        MoveRole::Primary | _ => "it refuses v2 writes, imports and purges",
+        MoveRole::Primary => "it refuses v2 writes, imports and purges",
     };
     let message =
         format!("this cluster is in a move from etcd: {effect}; see `quoratectl move status`");

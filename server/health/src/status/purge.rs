@@ -28,7 +28,6 @@ impl PurgeProgress {
             PurgeStage::Memory => ("memory", None),
             PurgeStage::Tables => ("tables", status.error.clone()),
             PurgeStage::Done => ("done", None),
-            _ => ("unknown", None),
         };
         Self {
             revision: status.purge.revision.to_string(),

@@ -104,6 +104,6 @@ pub(crate) fn status(error: QueueError) -> Status {
         QueueError::Canceled => Status::cancelled("context canceled"),
         QueueError::Denied(denial) => AuthError::from(denial).into(),
         QueueError::Watch(error) => from_request(error),
-        QueueError::Call | _ => Status::internal(format!("{error:?}")),
+        QueueError::Call => Status::internal(format!("{error:?}")),
     }
 }

@@ -257,7 +257,7 @@ impl Session {
             },
             session::WatchResponse::Progress { id, revision } => self.response(id, Some(revision)),
             session::WatchResponse::Canceled { id, reason } => self.cancellation(id, reason),
-            session::WatchResponse::Stopped | _ => return Err(error::stopped()),
+            session::WatchResponse::Stopped => return Err(error::stopped()),
         };
         Ok((message, None))
     }
@@ -287,7 +287,7 @@ impl Session {
             CancelReason::NegativeRevision => {
                 text.push_str("etcdserver: mvcc: required revision has been compacted");
             }
-            CancelReason::Requested | _ => {}
+            CancelReason::Requested => {}
         }
         response
     }

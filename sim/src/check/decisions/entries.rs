@@ -34,7 +34,6 @@ impl EntryContext {
                     .rfind(|&&(at, _)| now.since(at) >= period)
                     .map(|&(_, revision)| revision)
             }
-            _ => None,
         }
     }
 }

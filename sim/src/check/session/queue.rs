@@ -157,7 +157,7 @@ impl ContenderCheck {
                 let events = actual.events_of(&key, joined, self.revision);
                 events.iter().any(|event| event.is_delete)
             }),
-            QueueError::Denied(_) | _ => false,
+            QueueError::Denied(_) => false,
         };
         let own_key = actual.key_at(&key, self.revision);
         let is_left_behind = own_key.is_some_and(|kv| Some(kv.create_revision) == self.created_at);

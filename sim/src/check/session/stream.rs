@@ -176,7 +176,7 @@ impl StreamCheck {
             WatchResponse::Canceled { id, reason } => {
                 ("S1", self.is_valid_cancellation(actual, login, id, reason))
             }
-            WatchResponse::Stopped | _ => ("S1", self.is_stopping),
+            WatchResponse::Stopped => ("S1", self.is_stopping),
         };
         actual.ensure(is_valid_response, property, || {
             format!("{login:?} receives the invalid response {response:?} on {self:?}")

@@ -383,7 +383,6 @@ impl Budget {
                     self.check_eviction(it.handle, it.measure == Measure::Drain, it.cause)?;
                     (it.handle, it.measure)
                 }
-                _ => unreachable!("the simulator knows every output"),
             };
             let connection = &mut self.clients[victim].connection;
             self.owed_ticks.clear();

@@ -153,7 +153,6 @@ impl Budget {
                 is_expendable && (is_short(all, 12) || is_guest && is_short(guests, 10))
                     || overdraws && !is_drain && connection.bytes() > TINY
             }
-            _ => false,
         };
         self.ensure(has_reason, position, "is evicted without a reason")
     }
