@@ -152,7 +152,7 @@ impl SnapshotFrame {
 
 impl SnapshotHeader {
     /// The most slices that a snapshot may list: far more than any history has.
-    pub const SLICES_MAX: usize = 1 << 16;
+    pub(crate) const SLICES_MAX: usize = 1 << 16;
 
     /// Returns a cursor at the first slice from position `place` on that must be sent, or at the
     /// first row if there is none. `have` lists the slices that the receiver has, in ascending
@@ -178,7 +178,7 @@ impl SnapshotHeader {
 ///
 /// Invariant: everything before `cursor` was accepted exactly once.
 #[derive(Clone, Debug)]
-pub struct Assembly {
+pub(crate) struct Assembly {
     header: SnapshotHeader,
     have: Vec<u32>,
     cursor: Cursor,
@@ -190,7 +190,7 @@ impl Assembly {
     ///
     /// # Errors
     /// Describes why the header is invalid.
-    pub fn new(header: SnapshotHeader, mut have: Vec<u32>) -> Result<Self, &'static str> {
+    pub(crate) fn new(header: SnapshotHeader, mut have: Vec<u32>) -> Result<Self, &'static str> {
         if header.slices.len() > SnapshotHeader::SLICES_MAX {
             return Err("too many history slices");
         }
@@ -212,13 +212,13 @@ impl Assembly {
 
     /// The snapshot's header.
     #[must_use]
-    pub const fn header(&self) -> &SnapshotHeader {
+    pub(crate) const fn header(&self) -> &SnapshotHeader {
         &self.header
     }
 
     /// The reply that tells the sender where to continue.
     #[must_use]
-    pub fn resume(&self) -> SnapshotReply {
+    pub(crate) fn resume(&self) -> SnapshotReply {
         SnapshotReply::From {
             cursor: self.cursor.clone(),
             have: self.have.clone(),
@@ -229,7 +229,7 @@ impl Assembly {
     ///
     /// # Errors
     /// Describes why the frame is invalid or out of order. The cursor does not move in that case.
-    pub fn accept(&mut self, frame: SnapshotFrame) -> Result<Part, &'static str> {
+    pub(crate) fn accept(&mut self, frame: SnapshotFrame) -> Result<Part, &'static str> {
         match frame {
             SnapshotFrame::Header(_) => Err("a second header"),
             SnapshotFrame::Slice {

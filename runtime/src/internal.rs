@@ -14,9 +14,7 @@ pub use crate::storage::directory::contents::{is_in_use, is_replaced, member_in}
 pub use crate::storage::directory::disk_id;
 pub use crate::storage::directory::offline::{read_maybe_running, read_stopped};
 pub use crate::storage::directory::restore::{RestoreOptions, is_restored, restore};
-pub use crate::storage::directory::state::{
-    DirectoryState, bootstrap_token, is_formatted, is_initialized,
-};
+pub use crate::storage::directory::state::{DirectoryState, is_formatted, is_initialized};
 pub use crate::storage::directory::wal_dir::{MisplacedLog, log_owners};
 pub use crate::storage::force_new::{forced_from, skip_log_entries};
 pub use crate::storage::local_state::LocalState;

@@ -17,7 +17,7 @@ pub enum Reach {
 }
 
 /// A sweep of this many seeds of the default mix must reach all required marks and all faults.
-pub const SEEDS: u64 = 1_000;
+pub(crate) const SEEDS: u64 = 1_000;
 
 /// An entry of the table.
 #[derive(Clone, Copy, Debug)]

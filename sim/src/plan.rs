@@ -57,7 +57,7 @@ pub enum End {
 impl End {
     /// When the fault phase ends.
     #[must_use]
-    pub const fn time(self) -> Time {
+    pub(crate) const fn time(self) -> Time {
         match self {
             Self::Heal(at) | Self::Cut(at) => at,
         }
@@ -131,7 +131,7 @@ impl PlannedOperation {
 impl Parameters {
     /// The parameters in `options`.
     #[must_use]
-    pub fn of(options: &Options) -> Self {
+    pub(crate) fn of(options: &Options) -> Self {
         Self {
             members: options.members,
             clients: options.clients,
@@ -170,7 +170,7 @@ impl Parameters {
 impl Plan {
     /// Creates a plan from the faults and operations of a run.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         options: &Options,
         end: End,
         faults: Vec<PlannedFault>,
@@ -291,7 +291,7 @@ fn write_list(f: &mut fmt::Formatter<'_>, name: &str, items: &[impl Serialize]) 
 
 /// A plan in the form that the event loop follows.
 #[derive(Clone, Debug)]
-pub struct Script {
+pub(crate) struct Script {
     /// When and how the fault phase ends.
     pub end: End,
     /// The scheduled faults: time, kind and sequence number.
@@ -309,7 +309,7 @@ pub struct Script {
 impl Script {
     /// Converts `plan`.
     #[must_use]
-    pub fn new(plan: &Plan) -> Self {
+    pub(crate) fn new(plan: &Plan) -> Self {
         let mut script = Self {
             end: plan.end,
             injections: Vec::new(),
@@ -347,13 +347,13 @@ impl Script {
 
     /// The node that the scheduled fault number `count` targets, or node 0 if the plan names none.
     #[must_use]
-    pub fn target(&self, fault: Fault, count: u64) -> usize {
+    pub(crate) fn target(&self, fault: Fault, count: u64) -> usize {
         self.targets.get(&(fault, count)).copied().unwrap_or(0)
     }
 }
 
 /// The occasions of a plan.
 #[must_use]
-pub fn occasions(plan: &Plan) -> BTreeSet<Occasion> {
+pub(crate) fn occasions(plan: &Plan) -> BTreeSet<Occasion> {
     plan.faults.iter().map(|planned| planned.fault).collect()
 }

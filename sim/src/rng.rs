@@ -14,7 +14,7 @@ use crate::time::nanos;
 
 /// What a random stream is used for. The values key the streams, so they are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     /// The run's options: cluster size, limits and fault intensities.
     Options = 1,
     /// The delay and faults of one message on one link.
@@ -61,14 +61,14 @@ pub enum Purpose {
 
 /// The seed of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Seed {
+pub(crate) struct Seed {
     key: [u8; 32],
 }
 
 impl Seed {
     /// Creates the seed for `number`.
     #[must_use]
-    pub fn new(number: u64) -> Self {
+    pub(crate) fn new(number: u64) -> Self {
         let mut key = [0; 32];
         for (half, salt) in key.chunks_exact_mut(16).zip(1..) {
             half.copy_from_slice(&xxh3_128_with_seed(&number.to_le_bytes(), salt).to_le_bytes());
@@ -78,7 +78,7 @@ impl Seed {
 
     /// The random stream of `purpose` for `entity` and its `sequence`-th use.
     #[must_use]
-    pub fn draw(&self, purpose: Purpose, entity: u64, sequence: u64) -> Draw {
+    pub(crate) fn draw(&self, purpose: Purpose, entity: u64, sequence: u64) -> Draw {
         let mut name = [0; 16];
         name[..8].copy_from_slice(&entity.to_le_bytes());
         name[8..].copy_from_slice(&sequence.to_le_bytes());
@@ -90,7 +90,7 @@ impl Seed {
 
 /// A stream of random numbers.
 #[derive(Debug)]
-pub struct Draw(ChaCha12Rng);
+pub(crate) struct Draw(ChaCha12Rng);
 
 impl Draw {
     pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
@@ -100,7 +100,7 @@ impl Draw {
     }
 
     /// The next 64 bits.
-    pub fn next_u64(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
@@ -108,7 +108,7 @@ impl Draw {
     ///
     /// # Panics
     /// Panics if `bound` is zero.
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "the upper bound must be positive");
         // The high half of a widening product: biased by less than bound / 2^64.
         let product = u128::from(self.next_u64()) * u128::from(bound);
@@ -116,7 +116,7 @@ impl Draw {
     }
 
     /// A number from `min` through `max`.
-    pub fn between(&mut self, min: u64, max: u64) -> u64 {
+    pub(crate) fn between(&mut self, min: u64, max: u64) -> u64 {
         assert!(min <= max, "empty range {min}..={max}");
         min + self.below(max - min + 1)
     }
@@ -134,22 +134,22 @@ impl Draw {
     }
 
     /// An index below `len`.
-    pub fn index(&mut self, len: usize) -> usize {
+    pub(crate) fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).expect("the position fits usize")
     }
 
     /// True with a probability of `percent` percent.
-    pub fn percent(&mut self, percent: u64) -> bool {
+    pub(crate) fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
     /// True with a probability of one in `times`.
-    pub fn one_in(&mut self, times: u64) -> bool {
+    pub(crate) fn one_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }
 
     /// One of `choices`.
-    pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
+    pub(crate) fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
         &choices[self.index(choices.len())]
     }
 
@@ -157,7 +157,7 @@ impl Draw {
     ///
     /// # Panics
     /// Panics if all weights are zero.
-    pub fn weighted(&mut self, weights: &[u64]) -> usize {
+    pub(crate) fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut rest = self.below(weights.iter().sum());
         for (position, &weight) in weights.iter().enumerate() {
             if rest < weight {
@@ -170,7 +170,7 @@ impl Draw {
 
     /// A number around `mean` with a long tail, up to 12 times the mean. From a table, since
     /// logarithms differ between machines.
-    pub fn skewed(&mut self, mean: u64) -> u64 {
+    pub(crate) fn skewed(&mut self, mean: u64) -> u64 {
         // The exponential distribution's quantiles at 1/32, 3/32, … 31/32, in thousandths.
         const QUANTILES: [u64; 16] = [
             32, 98, 170, 247, 330, 421, 521, 632, 757, 898, 1_065, 1_263, 1_511, 1_846, 2_360,

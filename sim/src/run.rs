@@ -120,7 +120,7 @@ pub fn run_plan(plan: &Plan, instrumentation: Instrumentation) -> Report {
 
 /// Runs a plan, and returns the part of it that took effect before the run ended or failed.
 #[must_use]
-pub fn run_plan_and_record(plan: &Plan, instrumentation: Instrumentation) -> (Report, Plan) {
+pub(crate) fn run_plan_and_record(plan: &Plan, instrumentation: Instrumentation) -> (Report, Plan) {
     execute(plan.options(), FaultSource::Planned(plan), instrumentation)
 }
 

@@ -15,7 +15,7 @@ pub struct Time(pub u64);
 impl Time {
     /// The time since `earlier`, saturating at zero.
     #[must_use]
-    pub const fn since(self, earlier: Self) -> Duration {
+    pub(crate) const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
@@ -45,6 +45,6 @@ impl fmt::Display for Time {
 
 /// Converts a duration to nanoseconds, saturating at `u64::MAX`.
 #[must_use]
-pub fn nanos(duration: Duration) -> u64 {
+pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

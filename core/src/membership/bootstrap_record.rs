@@ -78,7 +78,7 @@ impl BootstrapRecord {
 
     /// Checks the invariant on a record received from a peer.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub(crate) fn is_sound(&self) -> bool {
         let mut pairs = self.initial_members.windows(2);
         !self.initial_members.is_empty() && pairs.all(|pair| pair[0].name < pair[1].name)
     }

@@ -147,12 +147,6 @@ impl Membership {
         self.format
     }
 
-    /// The secret shared by all members, from cluster format 2 on.
-    #[must_use]
-    pub const fn secret(&self) -> Option<ClusterSecret> {
-        self.secret
-    }
-
     pub(crate) const fn forget_secret(&mut self) {
         self.secret = None;
     }

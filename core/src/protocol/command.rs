@@ -365,7 +365,7 @@ impl Settings {
     pub const TOMBSTONES_RETIRED_MAX: usize = 256;
     /// Maximum sessions of numbered requests. The least recently used one is evicted, after which
     /// its sequence numbers would count as new.
-    pub const SESSIONS_MAX: usize = 1 << 18;
+    pub(crate) const SESSIONS_MAX: usize = 1 << 18;
 }
 
 impl Default for Settings {

@@ -59,14 +59,14 @@ impl Payload {
     /// are written even to a full disk. See also
     /// [`is_refused_when_full`](Self::is_refused_when_full).
     #[must_use]
-    pub const fn needs_room(&self) -> bool {
+    pub(crate) const fn needs_room(&self) -> bool {
         matches!(self, Self::Command(_))
     }
 
     /// Whether a member with a full disk refuses this entry. It accepts commands that add no data,
     /// such as deletes, and the `Publish` with which a starting member announces its URLs.
     #[must_use]
-    pub fn is_refused_when_full(&self) -> bool {
+    pub(crate) fn is_refused_when_full(&self) -> bool {
         let Self::Command(command) = self else {
             return false;
         };

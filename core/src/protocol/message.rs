@@ -183,7 +183,7 @@ pub enum AppendOutcome {
 impl Message {
     /// The maximum term, index or round. No correct member sends a larger one, and accepting it
     /// would risk overflow.
-    pub const NUMBER_MAX: u64 = u64::MAX >> 1;
+    pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 1;
 
     /// Checks that the message is self-consistent, regardless of the receiver's state.
     ///

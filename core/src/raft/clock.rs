@@ -40,7 +40,7 @@ impl Raft {
     /// The local time at which [`cluster_time`](Self::cluster_time) reaches `time`, unless an entry
     /// arrives or cluster time stops first.
     #[must_use]
-    pub fn reaches(&self, time: ClusterTime) -> Instant {
+    pub(crate) fn reaches(&self, time: ClusterTime) -> Instant {
         self.anchor.reaches(time)
     }
 

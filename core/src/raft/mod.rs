@@ -144,7 +144,6 @@ use alloc::collections::{BTreeMap, VecDeque};
 pub use opening::RaftOpening;
 pub use output::RaftOutput;
 pub use rollback::Rollback;
-pub use snapshot::SnapshotHead;
 pub use status::{Role, Status};
 
 pub use crate::membership::Configuration;
@@ -453,7 +452,7 @@ impl Raft {
 
     /// Builds the request with which a follower gets a read index from its leader.
     #[must_use]
-    pub fn read_index_question(&self, nonce: u64) -> MessageBody {
+    pub(crate) fn read_index_question(&self, nonce: u64) -> MessageBody {
         MessageBody::ReadIndex {
             nonce,
             // A member under repair may have forgotten a vote, so it cannot confirm a leader.

@@ -4,10 +4,10 @@ use alloc::sync::Arc;
 
 use crate::ids::{Index, LogId, NodeId};
 use crate::membership::Membership;
+use crate::raft::Raft;
 use crate::raft::clock::Anchor;
 use crate::raft::membership::Configurations;
 use crate::raft::role::{PendingReply, RoleState};
-use crate::raft::{Configuration, Raft};
 use crate::time::{ClusterTime, Instant};
 
 /// A member acts once this many snapshots in a row were unreadable. After the first, storage drops
@@ -25,29 +25,13 @@ pub(super) struct Unreadable {
     reported_until: Instant,
 }
 
-/// The metadata that Raft needs from a received snapshot.
-#[derive(Clone, Debug)]
-pub struct SnapshotHead {
-    /// The last entry it contains.
-    pub last: LogId,
-    /// The cluster time (the replicated clock for TTLs) of that entry.
-    pub stamp: ClusterTime,
-    /// The configuration as of that entry.
-    pub configuration: Configuration,
-}
-
 impl Raft {
     /// Replaces the log with a snapshot if the member needs it, and returns whether it did. A
     /// snapshot holds only committed entries, so its sender and term do not matter.
     ///
     /// After `true`, the caller must switch to the snapshot's state. The next write makes that
     /// durable; see [`Write::install`](crate::Write::install).
-    pub fn install(&mut self, now: Instant, head: SnapshotHead) -> bool {
-        let membership = Arc::new(Membership::anonymous(head.configuration));
-        self.install_with(now, head.last, head.stamp, membership)
-    }
-
-    pub(crate) fn install_with(
+    pub(crate) fn install(
         &mut self,
         now: Instant,
         last: LogId,
@@ -107,7 +91,7 @@ impl Raft {
 
     /// Records that a snapshot through `last` is in transit to `to`, so that later entries are
     /// retained in the log.
-    pub fn snapshot_started(&mut self, to: NodeId, last: LogId) {
+    pub(crate) fn snapshot_started(&mut self, to: NodeId, last: LogId) {
         if let RoleState::Leader(leadership) = &mut self.role
             && let Some(progress) = leadership.progress.get_mut(&to)
         {
@@ -117,7 +101,7 @@ impl Raft {
 
     /// Reports the end of a snapshot transfer to `to`. If it was not `delivered`, Raft requests
     /// another when the peer next responds.
-    pub fn snapshot_sent(&mut self, to: NodeId, last: LogId, delivered: bool) {
+    pub(crate) fn snapshot_sent(&mut self, to: NodeId, last: LogId, delivered: bool) {
         let start = self.log.start().index;
         if delivered {
             self.unreadable.count = 0;

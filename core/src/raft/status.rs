@@ -204,7 +204,7 @@ impl Raft {
 
     /// On a leader, the weight of the uncommitted entries. Zero on other members.
     #[must_use]
-    pub fn uncommitted_bytes(&self) -> usize {
+    pub(crate) fn uncommitted_bytes(&self) -> usize {
         match &self.role {
             RoleState::Leader(_) => self.log.weight(self.committed, self.log.last().index),
             RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => 0,
@@ -213,7 +213,7 @@ impl Raft {
 
     /// The number of messages that wait for the hard state to become durable.
     #[must_use]
-    pub fn held_messages(&self) -> usize {
+    pub(crate) fn held_messages(&self) -> usize {
         self.durability.queued_count()
     }
 

@@ -46,7 +46,7 @@ impl Raft {
 
     /// Begins shutdown: refuses proposals, transfers leadership and stops campaigning. The member
     /// continues as a follower.
-    pub fn retire(&mut self, now: Instant) {
+    pub(crate) fn retire(&mut self, now: Instant) {
         self.stopping = true;
         self.transfer_to_best_voter(now);
     }
@@ -76,7 +76,7 @@ impl Raft {
     /// the log is durable and sealed. A full disk is not waited for, since it may stay full
     /// indefinitely and the unwritten entries were never acknowledged.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         let is_written = self.durability.has_synced(self.hard_state)
             && self.durability.persisted() == self.log.last().index
             && !self.durability.is_writing()

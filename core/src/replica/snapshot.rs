@@ -50,7 +50,7 @@ impl Replica {
         };
         let last = store.applied();
         let membership = Membership::applied(&self.cluster.bootstrap, &store);
-        if !self.raft.install_with(now, last, store.clock(), membership) {
+        if !self.raft.install(now, last, store.clock(), membership) {
             self.outbox.push_back(Output::DropSnapshot { last });
             return true;
         }

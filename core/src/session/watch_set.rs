@@ -103,7 +103,7 @@ impl WatchSet {
 
     /// An empty set.
     #[must_use]
-    pub fn new(limits: StreamLimits) -> Self {
+    pub(crate) fn new(limits: StreamLimits) -> Self {
         Self {
             limits,
             ids: BTreeMap::new(),
@@ -163,7 +163,7 @@ impl WatchSet {
     }
 
     /// Closes all watches.
-    pub fn clear(&mut self, link: &impl WatchLink) {
+    pub(crate) fn clear(&mut self, link: &impl WatchLink) {
         while let Some((&id, _)) = self.ids.first_key_value() {
             self.cancel(link, id);
         }
@@ -177,17 +177,17 @@ impl WatchSet {
 
     /// The credit that busy watches have gained by reading.
     #[must_use]
-    pub const fn extra_credit(&self) -> usize {
+    pub(crate) const fn extra_credit(&self) -> usize {
         self.windows.growth()
     }
 
     /// Sets whether watches may gain more credit. At first they may.
-    pub const fn allow_extra_credit(&mut self, is_allowed: bool) {
+    pub(crate) const fn allow_extra_credit(&mut self, is_allowed: bool) {
         self.windows.may_grow = is_allowed;
     }
 
     /// Takes back the extra credit that watches have not used since the last call.
-    pub fn trim_credit(&mut self, link: &impl WatchLink) {
+    pub(crate) fn trim_credit(&mut self, link: &impl WatchLink) {
         self.windows
             .end_period(|watch, change| adjust(link, watch, change));
     }

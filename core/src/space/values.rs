@@ -104,7 +104,7 @@ impl ValueFile {
 
     /// Whether a collection combines the small files, if there are `count` of them.
     #[must_use]
-    pub const fn are_combined(count: usize) -> bool {
+    pub(crate) const fn are_combined(count: usize) -> bool {
         count > SMALL_FILES_MAX / 2
     }
 

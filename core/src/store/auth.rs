@@ -165,7 +165,7 @@ impl Auth {
     /// Whether the v2 patterns allow an access by a user or a guest. As in etcd, `recursive` is
     /// ignored for guests. [`Auth::allowed_kinds`] also considers v3 grants.
     #[must_use]
-    pub fn allows(&self, user_name: Option<&str>, access: Access<'_>) -> bool {
+    pub(crate) fn allows(&self, user_name: Option<&str>, access: Access<'_>) -> bool {
         if !self.head.enabled {
             return true;
         }

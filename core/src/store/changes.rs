@@ -144,7 +144,7 @@ impl Store {
 
     /// The current value of the key whose row has the encoded key `row_key`, if there is one.
     #[must_use]
-    pub fn value_of_row(&self, row_key: &[u8]) -> Option<Value> {
+    pub(crate) fn value_of_row(&self, row_key: &[u8]) -> Option<Value> {
         let RowKey::Key(name) = RowKey::decode(row_key)? else {
             return None;
         };

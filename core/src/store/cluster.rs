@@ -62,7 +62,12 @@ impl Store {
     }
 
     /// Applies a membership entry.
-    pub fn set_membership(&mut self, id: LogId, stamp: ClusterTime, membership: &Arc<Membership>) {
+    pub(crate) fn set_membership(
+        &mut self,
+        id: LogId,
+        stamp: ClusterTime,
+        membership: &Arc<Membership>,
+    ) {
         self.begin(id, stamp);
         self.replace_configuration(Arc::new(membership.configuration().clone()));
         self.replace_cluster(ClusterRow {

@@ -134,7 +134,7 @@ impl SliceSum {
 
 /// A v2 event, with the records of the descendants that it removed.
 #[derive(Clone, Copy, Debug)]
-pub struct Change<'a> {
+pub(crate) struct Change<'a> {
     /// The event.
     pub event: &'a Arc<Event>,
     /// The removed descendants, in path order.
@@ -143,7 +143,7 @@ pub struct Change<'a> {
 
 /// Iterates over the v2 events in `rows`, which must start at a command boundary. Descendant
 /// records are skipped by binary search rather than visited.
-pub fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
+pub(crate) fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
     let (mut rows, mut events, mut records) = (rows, &[][..], &[][..]);
     core::iter::from_fn(move || {
         if events.is_empty() {

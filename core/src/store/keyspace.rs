@@ -43,7 +43,7 @@ pub struct Changed {
 impl Changed {
     /// Packs the two change IDs.
     #[must_use]
-    pub const fn new(created: ChangeId, modified: ChangeId) -> Self {
+    pub(crate) const fn new(created: ChangeId, modified: ChangeId) -> Self {
         Self {
             created: created.revision,
             modified: modified.revision,
@@ -54,7 +54,7 @@ impl Changed {
 
     /// The change that created the node.
     #[must_use]
-    pub const fn created(self) -> ChangeId {
+    pub(crate) const fn created(self) -> ChangeId {
         ChangeId {
             revision: self.created,
             sub: self.created_sub,

@@ -62,16 +62,16 @@ pub use auth::{
 };
 pub use changes::{Changes, ClosedSlice};
 pub use event::{Action, Audience, Event, Lease, NodeState};
-pub use history::{
-    Change, HistoryLost, Outline, SliceEvents, SliceId, SliceInfo, SliceReader, SliceSum, changes,
-};
+pub(crate) use history::changes;
+pub use history::{HistoryLost, Outline, SliceEvents, SliceId, SliceInfo, SliceReader, SliceSum};
 pub use keyspace::{Changed, DirectoryRow, KeyRow};
 pub use lease::LeaseRow;
 pub use listing::{Listed, Listing};
 pub use load::{DecodedRow, LoadError, Loader};
 pub use query::{Body, Consistency, Query, Response, Tree};
-pub use request::{CachedResponse, RequestKey, Session};
-pub use reserved::SystemTable;
+pub(crate) use request::RequestKey;
+pub use request::{CachedResponse, Session};
+pub(crate) use reserved::SystemTable;
 pub use row::{Head, Row, RowKey};
 pub use row_values::{RowKind, RowValue};
 pub use snapshot::Snapshot;
@@ -270,7 +270,7 @@ impl Store {
 
     /// Replaces this store with the state from a snapshot. Member-local state, such as statistics
     /// and history evictions, is kept.
-    pub fn install(&mut self, mut state: Self) {
+    pub(crate) fn install(&mut self, mut state: Self) {
         state.backlog.units_per_step = self.backlog.units_per_step;
         state.history_evicted(self.history.evicted);
         *self = Self {
@@ -300,7 +300,7 @@ impl Store {
 
     /// An upper bound on the IDs of existing v2 TTLs. Later ones get higher IDs.
     #[must_use]
-    pub const fn last_lease(&self) -> LeaseId {
+    pub(crate) const fn last_lease(&self) -> LeaseId {
         LeaseId(LeaseId::PRIVATE.0 | self.v2_index.0)
     }
 
@@ -330,7 +330,7 @@ impl Store {
 
     /// The configuration as of the last entry. Empty until the log contains one.
     #[must_use]
-    pub fn configuration(&self) -> &Arc<Configuration> {
+    pub(crate) fn configuration(&self) -> &Arc<Configuration> {
         &self.configuration
     }
 

@@ -56,7 +56,7 @@ pub(super) enum CacheLookup {
 
 /// The key of a stored response. A retry has the same key as the original request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RequestKey {
+pub(crate) enum RequestKey {
     /// An opaque request ID.
     Opaque(Value),
     /// A session ID and a sequence number.
@@ -66,7 +66,7 @@ pub enum RequestKey {
 impl RequestKey {
     /// Returns the key of `request`.
     #[must_use]
-    pub fn of(request: &ClientRequest) -> Self {
+    pub(crate) fn of(request: &ClientRequest) -> Self {
         match request {
             ClientRequest::Opaque(id) | ClientRequest::Passed { id, .. } => {
                 Self::Opaque(id.clone())

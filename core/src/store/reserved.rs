@@ -16,7 +16,7 @@ use crate::ids::ChangeId;
 /// [`RowKey`] and [`Row`] are public, exhaustive enums and cannot gain variants, so a new kind of
 /// state gets a variant here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SystemTable {
+pub(crate) enum SystemTable {
     /// One row: the cluster format and the membership.
     Cluster,
     /// One row: the v3 revision and its floors.
@@ -43,14 +43,14 @@ impl SystemTable {
 
     /// The table to which a name in the key table belongs, and the row's name within that table.
     #[must_use]
-    pub fn of(name: &[u8]) -> Option<(Self, &[u8])> {
+    pub(crate) fn of(name: &[u8]) -> Option<(Self, &[u8])> {
         let mut tables = Self::ALL.into_iter();
         tables.find_map(|table| Some((table, name.strip_prefix(table.prefix())?)))
     }
 
     /// The key of the row called `name` in this table.
     #[must_use]
-    pub fn key(self, name: &[u8]) -> RowKey {
+    pub(crate) fn key(self, name: &[u8]) -> RowKey {
         RowKey::Key([self.prefix(), name].concat().into())
     }
 

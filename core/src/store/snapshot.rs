@@ -1,20 +1,18 @@
 //! An immutable view of the live data, for reading on other threads.
 
-use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
+use super::Store;
 use super::auth::Auth;
 use super::event::NodeState;
 use super::keyspace::{Keyspace, NodeRef};
 use super::lease::LeaseTable;
 use super::row::{Row, RowKey};
-use super::{Member, Store};
-use crate::ids::{LogId, NodeId, V2Index, V3Revision};
-use crate::membership::ClusterFormat;
-use crate::protocol::{Path, Settings, Value};
+use crate::ids::{LogId, V2Index, V3Revision};
+use crate::protocol::{Path, Value};
 use crate::time::ClusterTime;
 
-/// Keys, directories, TTLs, users and settings at one applied index, without history.
+/// Keys, directories, TTLs and users at one applied index, without history.
 ///
 /// It shares its memory with the store, and keeps alive whatever the store overwrites later.
 #[derive(Clone, Debug)]
@@ -23,9 +21,6 @@ pub struct Snapshot {
     /// May also hold the leases of nodes that were just removed.
     pub(super) leases: LeaseTable,
     auth: Arc<Auth>,
-    settings: Arc<Settings>,
-    members: BTreeMap<NodeId, Arc<Member>>,
-    cluster_format: ClusterFormat,
     applied: LogId,
     v2_index: V2Index,
     v3_revision: V3Revision,
@@ -41,9 +36,6 @@ impl Store {
             keyspace: self.keyspace.clone(),
             leases: self.leases.table().clone(),
             auth: self.auth.clone(),
-            settings: self.settings.clone(),
-            members: self.members.clone(),
-            cluster_format: self.cluster_format(),
             applied: self.applied,
             v2_index: self.v2_index,
             v3_revision: self.v3.revision,
@@ -87,40 +79,16 @@ impl Snapshot {
         self.clock
     }
 
-    /// The active cluster format.
-    #[must_use]
-    pub const fn cluster_format(&self) -> ClusterFormat {
-        self.cluster_format
-    }
-
     /// Users and roles.
     #[must_use]
     pub const fn auth(&self) -> &Arc<Auth> {
         &self.auth
     }
 
-    /// The replicated settings.
-    #[must_use]
-    pub fn settings(&self) -> &Settings {
-        &self.settings
-    }
-
-    /// The names and client URLs that members have published.
-    #[must_use]
-    pub const fn members(&self) -> &BTreeMap<NodeId, Arc<Member>> {
-        &self.members
-    }
-
     /// The number of keys, not counting directories.
     #[must_use]
     pub fn key_count(&self) -> usize {
         self.keyspace.key_count()
-    }
-
-    /// See [`Store::live_bytes`].
-    #[must_use]
-    pub const fn live_bytes(&self) -> u64 {
-        self.keyspace.bytes()
     }
 
     /// All keys and directories in the byte order of their paths, with the root and hidden nodes.

@@ -156,7 +156,7 @@ impl Store {
     ///
     /// Conditions are not evaluated, because they may hold by the time the command is applied.
     #[must_use]
-    pub fn growth(&self, command: &Command) -> u64 {
+    pub(crate) fn growth(&self, command: &Command) -> u64 {
         if command
             .client
             .as_ref()
@@ -214,7 +214,7 @@ impl Store {
 
     /// Returns the history that has left memory since the last call, so that another thread can
     /// free it. Collecting starts with the first call.
-    pub fn take_garbage(&mut self) -> Vec<SliceEvents> {
+    pub(crate) fn take_garbage(&mut self) -> Vec<SliceEvents> {
         self.history.garbage.replace(Vec::new()).unwrap_or_default()
     }
 }

@@ -23,7 +23,7 @@ pub struct Filter {
 impl Filter {
     /// Whether the watch receives this change. Live delivery and replay use the same test.
     #[must_use]
-    pub fn matches(&self, change: &Change<'_>) -> bool {
+    pub(crate) fn matches(&self, change: &Change<'_>) -> bool {
         let event = change.event;
         if event.audience.v2() != Audience::Everyone {
             return false;

@@ -431,7 +431,7 @@ impl Watches {
     }
 
     /// Ends all watches and refuses new ones, when the member shuts down.
-    pub fn stop(&mut self, store: &Store) {
+    pub(crate) fn stop(&mut self, store: &Store) {
         self.stopping = true;
         self.send_away(store, Failover::LastResort);
     }
@@ -528,7 +528,7 @@ impl Watches {
 
     /// The number of paths with a live v2 watch.
     #[must_use]
-    pub fn live_paths(&self) -> usize {
+    pub(crate) fn live_paths(&self) -> usize {
         self.live.len()
     }
 

@@ -15,7 +15,7 @@ use super::files::{FileError, Files};
 use super::frame;
 
 /// The maximum size of a metadata file. A larger one counts as corrupt.
-pub const BYTES_MAX: usize = 16 << 20;
+pub(crate) const BYTES_MAX: usize = 16 << 20;
 
 /// Creates or replaces the file `name` with the contents `body`, durably. A crash leaves either the
 /// old or the new contents (fault D13).

@@ -49,7 +49,7 @@ pub struct Recovered {
 impl Recovered {
     /// Whether the log contains the entry `id` or starts right after it.
     #[must_use]
-    pub fn contains(&self, id: LogId) -> bool {
+    pub(crate) fn contains(&self, id: LogId) -> bool {
         let mut ids = self.entries.iter().map(|entry| entry.id);
         self.start == id || ids.any(|entry| entry == id)
     }

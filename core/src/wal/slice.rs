@@ -17,7 +17,7 @@ use crate::ids::{ChangeId, V2Index};
 
 /// The maximum size of a slice file; a larger one counts as corrupt. The limit is high because all
 /// removals by one command go into a single slice.
-pub const BYTES_MAX: usize = 1 << 40;
+pub(crate) const BYTES_MAX: usize = 1 << 40;
 
 const VERSION: u16 = 1;
 const PREFIX: &str = "slice.";

@@ -17,19 +17,6 @@ const TXN_OPS_MAX: usize = 128;
 /// The number of v3 watch streams.
 const STREAMS: u64 = 2;
 
-/// A `match` on an [`InputKind`] that does not compile unless it has an arm for every kind. A plain
-/// one would need a wildcard, since the type is non-exhaustive.
-macro_rules! match_every_kind {
-    ($kind:ident { $($name:ident => $arm:expr,)* }) => {{
-        const HANDLED: &[InputKind] = &[$(InputKind::$name,)*];
-        const _: () = assert!(HANDLED.len() == InputKind::ALL.len(), "fuzz the new input");
-        #[deny(unreachable_patterns)]
-        match $kind {
-            $(InputKind::$name => $arm,)*
-        }
-    }};
-}
-
 /// The work of the cluster for an input that involves a second member.
 pub(super) enum Exchange {
     Message,
@@ -51,36 +38,40 @@ impl Member {
         kind: InputKind,
         data: &mut Unstructured<'_>,
     ) -> Result<Option<Exchange>> {
-        let input = match_every_kind!(kind {
-            Receive => return Ok(Some(Exchange::Message)),
-            SnapshotSent => return Ok(Some(Exchange::Snapshot(Transfer::NeverStarts))),
-            SnapshotStarted => return Ok(Some(Exchange::Snapshot(Transfer::Interrupted))),
-            SnapshotReceived => return Ok(Some(Exchange::Snapshot(Transfer::Completes))),
+        let input = match kind {
+            InputKind::Receive => return Ok(Some(Exchange::Message)),
+            InputKind::SnapshotSent => return Ok(Some(Exchange::Snapshot(Transfer::NeverStarts))),
+            InputKind::SnapshotStarted => {
+                return Ok(Some(Exchange::Snapshot(Transfer::Interrupted)));
+            }
+            InputKind::SnapshotReceived => {
+                return Ok(Some(Exchange::Snapshot(Transfer::Completes)));
+            }
 
             // Requests.
-            Propose => {
+            InputKind::Propose => {
                 let mut command = data.arbitrary()?;
                 narrow_command(&mut command);
                 let request = self.new_request();
                 Some(Input::Propose { request, command })
-            },
-            Read => Some(self.draw_read(data)?),
-            Call => self.draw_call(data)?,
-            ChangeMembership => Some(Input::ChangeMembership {
+            }
+            InputKind::Read => Some(self.draw_read(data)?),
+            InputKind::Call => self.draw_call(data)?,
+            InputKind::ChangeMembership => Some(Input::ChangeMembership {
                 change: self.draw_change(data)?,
                 request: self.new_request(),
             }),
-            TransferLeadership => Some(Input::TransferLeadership {
+            InputKind::TransferLeadership => Some(Input::TransferLeadership {
                 to: self.draw_node(data)?,
                 request: self.new_request(),
             }),
-            Cancel => Some(Input::Cancel {
+            InputKind::Cancel => Some(Input::Cancel {
                 request: self.used_request(data.arbitrary()?),
             }),
-            CacheView => self.view.take().map(|it| Input::CacheView(Box::new(it))),
+            InputKind::CacheView => self.view.take().map(|it| Input::CacheView(Box::new(it))),
 
             // Watches.
-            Watch => {
+            InputKind::Watch => {
                 let (filter, since) = data.arbitrary::<(_, Option<u64>)>()?;
                 let credit = data.int_in_range(0..=3)?;
                 Some(Input::Watch {
@@ -89,106 +80,111 @@ impl Member {
                     since: since.map(|index| V2Index(small_number(index))),
                     credit,
                 })
-            },
-            WatchV3 => Some(self.draw_watch_v3(data)?),
-            Credit => {
+            }
+            InputKind::WatchV3 => Some(self.draw_watch_v3(data)?),
+            InputKind::Credit => {
                 let (watch, events) = (self.watchers.used(data.arbitrary()?), data.arbitrary()?);
                 self.watchers.on_credit(watch, events);
                 Some(Input::Credit { watch, events })
-            },
-            ReclaimCredit => {
+            }
+            InputKind::ReclaimCredit => {
                 let (watch, bytes) = (self.watchers.used_v3(data.arbitrary()?), data.arbitrary()?);
                 watch.map(|watch| Input::ReclaimCredit { watch, bytes })
-            },
-            OmitPreviousValues => Some(Input::OmitPreviousValues {
+            }
+            InputKind::OmitPreviousValues => Some(Input::OmitPreviousValues {
                 watch: self.watchers.used(data.arbitrary()?),
             }),
-            Progress => Some(Input::Progress {
+            InputKind::Progress => Some(Input::Progress {
                 watch: self.watchers.used(data.arbitrary()?),
             }),
-            Unwatch => {
+            InputKind::Unwatch => {
                 let watch = self.watchers.used(data.arbitrary()?);
                 self.watchers.close(watch);
                 Some(Input::Unwatch { watch })
-            },
-            StreamProgress => Some(Input::StreamProgress {
+            }
+            InputKind::StreamProgress => Some(Input::StreamProgress {
                 stream: data.int_in_range(1..=STREAMS)?,
             }),
-            CloseStream => {
+            InputKind::CloseStream => {
                 let stream = data.int_in_range(1..=STREAMS)?;
                 self.watchers.close_stream(stream);
                 Some(Input::CloseStream { stream })
-            },
+            }
 
             // The ends of disk jobs.
-            Persisted => match data.ratio(1_u8, 8)? {
+            InputKind::Persisted => match data.ratio(1_u8, 8)? {
                 // Repeats an old acknowledgement.
                 true => Some(Input::Persisted {
                     through: WriteSeq(data.int_in_range(0..=self.driver.disk.log.seq.0)?),
                 }),
                 false => self.finish_write(),
             },
-            Checkpointed => self.finish_checkpoint(),
-            CheckpointFailed => (self.driver.checkpoint_in_flight.take())
+            InputKind::Checkpointed => self.finish_checkpoint(),
+            InputKind::CheckpointFailed => (self.driver.checkpoint_in_flight.take())
                 .map(|changes| Input::CheckpointFailed { changes }),
-            CheckpointProgress => {
+            InputKind::CheckpointProgress => {
                 let (done, total) = data.arbitrary()?;
                 self.during_checkpoint(Input::CheckpointProgress { done, total })
-            },
-            CheckpointAwaitsSpace => self.during_checkpoint(Input::CheckpointAwaitsSpace),
-            HistoryRead => (self.read_slice(data.arbitrary()?))
+            }
+            InputKind::CheckpointAwaitsSpace => {
+                self.during_checkpoint(Input::CheckpointAwaitsSpace)
+            }
+            InputKind::HistoryRead => (self.read_slice(data.arbitrary()?))
                 .map(|(slice, events)| Input::HistoryRead { slice, events }),
-            HistoryReadFor => self.read_slice_for_keys(data.arbitrary()?),
-            HistorySearched => self.search_history(data.arbitrary()?),
-            LogPurged => self.purge_log(data.arbitrary()?),
-            Purged => self.tables_purge.take().map(|index| Input::Purged { index }),
+            InputKind::HistoryReadFor => self.read_slice_for_keys(data.arbitrary()?),
+            InputKind::HistorySearched => self.search_history(data.arbitrary()?),
+            InputKind::LogPurged => self.purge_log(data.arbitrary()?),
+            InputKind::Purged => self
+                .tables_purge
+                .take()
+                .map(|index| Input::Purged { index }),
 
             // The state of the disk.
-            DiskFull => Some(Input::DiskFull(data.arbitrary()?)),
-            DiskPressure => Some(Input::DiskPressure(data.arbitrary()?)),
-            HistoryEvicted => {
+            InputKind::DiskFull => Some(Input::DiskFull(data.arbitrary()?)),
+            InputKind::DiskPressure => Some(Input::DiskPressure(data.arbitrary()?)),
+            InputKind::HistoryEvicted => {
                 let slice = self.replica().store().slices().next();
                 let saved =
                     slice.filter(|it| self.driver.disk.checkpoint.slices.contains_key(&it.id));
                 saved.map(|it| Input::HistoryEvicted {
                     through: it.last_index,
                 })
-            },
-            CheckpointNow => Some(Input::CheckpointNow),
-            CheckpointCorrupt => Some(Input::CheckpointCorrupt),
-            LogCorrupt => Some(Input::LogCorrupt),
-            SnapshotUnreadable => Some(Input::SnapshotUnreadable),
-            DirectoryLost => Some(Input::DirectoryLost),
-            LogLost => Some(Input::LogLost),
-            DirectoryReturned => Some(Input::DirectoryReturned),
+            }
+            InputKind::CheckpointNow => Some(Input::CheckpointNow),
+            InputKind::CheckpointCorrupt => Some(Input::CheckpointCorrupt),
+            InputKind::LogCorrupt => Some(Input::LogCorrupt),
+            InputKind::SnapshotUnreadable => Some(Input::SnapshotUnreadable),
+            InputKind::DirectoryLost => Some(Input::DirectoryLost),
+            InputKind::LogLost => Some(Input::LogLost),
+            InputKind::DirectoryReturned => Some(Input::DirectoryReturned),
 
             // Reports on peers, which may all be wrong.
-            PeerConnected => {
+            InputKind::PeerConnected => {
                 let id = self.replica().raft().id();
                 handshakes(self.bootstrap(), id).nth(data.int_in_range(0..=1)?)
-            },
-            Unreachable => Some(Input::Unreachable {
+            }
+            InputKind::Unreachable => Some(Input::Unreachable {
                 peer: self.draw_node(data)?,
             }),
-            PeerGone => Some(Input::PeerGone {
+            InputKind::PeerGone => Some(Input::PeerGone {
                 peer: self.draw_node(data)?,
             }),
-            PeersDown => {
+            InputKind::PeersDown => {
                 let peers = [self.draw_node(data)?, self.draw_node(data)?];
                 let count = data.int_in_range(0..=peers.len())?;
                 Some(Input::PeersDown(peers.into_iter().take(count).collect()))
-            },
-            RoundTrip => Some(Input::RoundTrip {
+            }
+            InputKind::RoundTrip => Some(Input::RoundTrip {
                 peer: self.draw_node(data)?,
                 time: Duration::from_micros(data.arbitrary::<u32>()?.into()),
             }),
-            Removed => Some(Input::Removed),
-            Corrupt => Some(Input::Corrupt(data.arbitrary()?)),
+            InputKind::Removed => Some(Input::Removed),
+            InputKind::Corrupt => Some(Input::Corrupt(data.arbitrary()?)),
 
-            SetPolicy => Some(Input::SetPolicy(draw_policy(data)?)),
-            Deadline => Some(Input::Deadline),
-            Shutdown => Some(Input::Shutdown),
-        });
+            InputKind::SetPolicy => Some(Input::SetPolicy(draw_policy(data)?)),
+            InputKind::Deadline => Some(Input::Deadline),
+            InputKind::Shutdown => Some(Input::Shutdown),
+        };
         if let Some(input) = input {
             self.handle_input(now, input);
         }

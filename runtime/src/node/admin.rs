@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_core::hash_check::Alarm;
 use quorate_core::membership::MembershipChange;
 use quorate_core::replica::{Impairment, Input};
-use quorate_core::{BootstrapRecord, NodeId, RequestError};
+use quorate_core::{NodeId, RequestError};
 use quorate_storage::layout::WAL;
 use quorate_storage::os::timed;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
@@ -93,8 +93,8 @@ impl Node {
     }
 
     /// The initial members. See [`Node::membership`] for the current ones.
-    #[must_use]
-    pub fn bootstrap_record(&self) -> &BootstrapRecord {
+    #[cfg(test)]
+    pub(crate) fn bootstrap_record(&self) -> &quorate_core::BootstrapRecord {
         &self.shared.bootstrap
     }
 

@@ -168,7 +168,7 @@ impl BackupLog {
     }
 
     /// Whether the driver is to queue the entries that it applies.
-    pub fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.is_active.load(Ordering::Relaxed)
     }
 

@@ -241,7 +241,7 @@ impl Disk {
 
     /// The limits.
     #[must_use]
-    pub fn limits(&self) -> &Limits {
+    pub(crate) fn limits(&self) -> &Limits {
         &self.0.limits
     }
 
@@ -292,7 +292,7 @@ impl Disk {
     }
 
     /// See [`FileSystem::open`].
-    pub fn open(&self, path: &Path, mode: Mode) -> io::Result<Box<dyn File>> {
+    pub(crate) fn open(&self, path: &Path, mode: Mode) -> io::Result<Box<dyn File>> {
         if mode != Mode::Read {
             self.writable()?;
         }
@@ -321,7 +321,7 @@ impl Disk {
     }
 
     /// Whether `path` exists. Unlike `Path::exists`, this reports I/O errors.
-    pub fn exists(&self, path: &Path) -> io::Result<bool> {
+    pub(crate) fn exists(&self, path: &Path) -> io::Result<bool> {
         Ok(unless_missing(self.metadata(path))?.is_some())
     }
 

@@ -289,7 +289,7 @@ impl Layout {
     }
 
     /// Reads the small file `name`, in which a second value may follow the first.
-    pub fn load_with_trailer<T, U>(&self, name: &str) -> Result<(T, Option<U>), StartError>
+    pub(crate) fn load_with_trailer<T, U>(&self, name: &str) -> Result<(T, Option<U>), StartError>
     where
         T: for<'a> Deserialize<'a>,
         U: for<'a> Deserialize<'a>,

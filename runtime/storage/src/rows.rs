@@ -61,7 +61,7 @@ pub struct RowFile {
 }
 
 /// With more unmerged checkpoints than this, compaction has fallen behind.
-pub const UNMERGED_MAX: usize = 64;
+pub(crate) const UNMERGED_MAX: usize = 64;
 
 /// The purpose of a merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -206,7 +206,8 @@ impl DiskSpace {
     }
 
     /// Whether `sync_data` was called for the file.
-    pub fn has_synced(&self, path: &Path) -> bool {
+    #[cfg(test)]
+    pub(crate) fn has_synced(&self, path: &Path) -> bool {
         self.synced.lock().expect("not poisoned").contains(path)
     }
 

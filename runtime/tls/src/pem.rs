@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use quorate_util::encoding::decode_lossy;
 use quorate_util::files::read_limited;
+use rustls::InconsistentKeys;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{InconsistentKeys, RootCertStore};
 
 use super::crypto::provider;
 use super::{key, x509};
@@ -125,20 +125,6 @@ impl PemFile {
         Ok(Arc::new(CertifiedKey::new(chain, signer).into()))
     }
 
-    /// Parses the file's certificates as trust anchors.
-    ///
-    /// # Errors
-    ///
-    /// The file has no usable CA certificate.
-    pub fn roots(&self) -> Result<RootCertStore, String> {
-        let mut roots = RootCertStore::empty();
-        let (added, _) = roots.add_parsable_certificates(self.certificates()?);
-        if added == 0 {
-            return Err(self.wrong("no usable CA certificate"));
-        }
-        Ok(roots)
-    }
-
     /// Returns the file's certificate revocation lists. A file without a PEM list is taken to be
     /// one list in DER.
     ///
@@ -174,7 +160,7 @@ impl PemFile {
 
     /// Formats an error message about using this certificate with `key`.
     #[must_use]
-    pub fn wrong_with(&self, key: &Self, why: &rustls::Error) -> String {
+    pub(crate) fn wrong_with(&self, key: &Self, why: &rustls::Error) -> String {
         let (cert, key) = (self.path.display(), key.path.display());
         if *why == rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) {
             return format!("{key}: this is not the key of the certificate in {cert}");

@@ -19,7 +19,7 @@ const MAGIC: &[u8; 16] = b"quorate backup\n\0";
 
 /// The latest format version. A new kind of [`Record`] needs a higher one, so that an older
 /// program refuses it instead of restoring a part.
-pub const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 2;
 /// The oldest version that is read. Its records are among those of later ones.
 const VERSION_MIN: u32 = 1;
 

@@ -110,7 +110,7 @@ macro_rules! unary_methods {
 
 impl GrpcClient {
     /// Part of the error of a call that was not sent; see [`GrpcSettings::reconnects`].
-    pub const CLOSED: &str = "the connection has closed";
+    pub(crate) const CLOSED: &str = "the connection has closed";
 
     /// Creates a client for an `http`, `https`, `unix` or `unixs` URL, and reads the TLS files.
     pub fn new(url: &str, trust: &Trust) -> Result<Self, String> {
@@ -241,7 +241,7 @@ impl GrpcClient {
     }
 
     /// Like [`Self::streaming`], but keeps the response's metadata.
-    pub async fn streaming_with_metadata<Req, Resp>(
+    pub(crate) async fn streaming_with_metadata<Req, Resp>(
         &self,
         path: &'static str,
         requests: impl Stream<Item = Req> + Send + 'static,

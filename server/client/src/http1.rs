@@ -46,7 +46,7 @@ pub(crate) fn with_tls(dialer: Dialer, tls: ClientConfig) -> HttpClient {
 }
 
 /// The TLS settings of a client that checks servers with `verifier` and presents `pair`.
-pub fn tls_config(
+pub(crate) fn tls_config(
     verifier: Verifier,
     pair: Option<Arc<SingleCertAndKey>>,
     versions: &[&'static SupportedProtocolVersion],

@@ -71,13 +71,13 @@ impl JsonClient {
     }
 
     /// Whether a GET gets a successful response.
-    pub async fn succeeds(&self, url: &str) -> bool {
+    pub(crate) async fn succeeds(&self, url: &str) -> bool {
         let response = self.send(Method::GET, url, None, &Value::Null).await;
         response.is_ok_and(|(status, _)| status.is_success())
     }
 
     /// A null `body` is not sent.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         method: Method,
         url: &str,
@@ -114,7 +114,7 @@ impl JsonClient {
 }
 
 /// Parses a successful response. For any other, the error has its status and its field `message`.
-pub fn parse<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Result<T, String> {
+pub(crate) fn parse<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Result<T, String> {
     if !status.is_success() {
         let body: Value = serde_json::from_slice(body).unwrap_or_default();
         let message = body["message"].as_str().unwrap_or_default();

@@ -30,7 +30,7 @@ pub enum Hosts {
 
 impl Origins {
     /// No origin but the server's own.
-    pub const NONE: Self = Self::Listed(BTreeSet::new());
+    pub(crate) const NONE: Self = Self::Listed(BTreeSet::new());
 
     /// Parses `*` or a comma-separated list of origins, and fails for an invalid one.
     pub fn parse(text: &str) -> Result<Self, String> {

@@ -1,9 +1,7 @@
 //! Looks up DNS SRV records (RFC 2782).
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError as ResponseError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
@@ -82,24 +80,6 @@ impl Dns {
         Self::build(builder).map_err(to_error)
     }
 
-    /// Uses only the name server at `address`.
-    pub fn of(address: SocketAddr) -> Result<Self, String> {
-        Self::with_search(address, Vec::new())
-    }
-
-    fn with_search(address: SocketAddr, search: Vec<Name>) -> Result<Self, String> {
-        let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()];
-        let connections = connections.map(|mut connection| {
-            connection.port = address.port();
-            connection
-        });
-        let server = NameServerConfig::new(address.ip(), true, connections.to_vec());
-        let config = ResolverConfig::from_parts(None, search, vec![server]);
-        let provider = TokioRuntimeProvider::default();
-        let builder = TokioResolver::builder_with_config(config, provider);
-        Self::build(builder).map_err(|error| error.to_string())
-    }
-
     fn build(mut builder: ResolverBuilder<TokioRuntimeProvider>) -> Result<Self, NetError> {
         // No cache: callers repeat a lookup in order to see changes.
         builder.options_mut().cache_size = 0;
@@ -161,6 +141,9 @@ impl Dns {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
+    use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
     use tokio::net::UdpSocket;
 
     use super::*;
@@ -183,12 +166,26 @@ mod tests {
         }
     }
 
+    /// A resolver that uses only the name server at `address`.
+    fn resolver(address: SocketAddr, search: Vec<Name>) -> Result<Dns, String> {
+        let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()];
+        let connections = connections.map(|mut connection| {
+            connection.port = address.port();
+            connection
+        });
+        let server = NameServerConfig::new(address.ip(), true, connections.to_vec());
+        let config = ResolverConfig::from_parts(None, search, vec![server]);
+        let provider = TokioRuntimeProvider::default();
+        let builder = TokioResolver::builder_with_config(config, provider);
+        Dns::build(builder).map_err(|error| error.to_string())
+    }
+
     #[tokio::test]
     async fn search_domains_apply_unless_the_domain_ends_in_a_dot() {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
         let search = ["other.example.", "svc.example."].map(|name| name.parse().expect("a name"));
-        let dns = Dns::with_search(socket.local_addr().expect("bound"), search.to_vec())
-            .expect("a resolver");
+        let dns =
+            resolver(socket.local_addr().expect("bound"), search.to_vec()).expect("a resolver");
         tokio::spawn(serve(socket));
         for domain in ["etcd", "etcd.svc.example", "etcd.svc.example."] {
             let found = dns.targets("s", domain).await.expect(domain);

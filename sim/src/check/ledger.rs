@@ -7,7 +7,7 @@ use crate::env::clock::Time;
 
 /// A committed entry, with what only the simulator knows about it.
 #[derive(Clone, Debug)]
-pub struct Committed {
+pub(crate) struct Committed {
     /// The entry's term and index.
     pub id: LogId,
     /// The hash of all entries through this one.
@@ -27,7 +27,7 @@ pub struct Committed {
 impl Committed {
     /// The entry as it appears in the logs.
     #[must_use]
-    pub fn entry(&self) -> Entry {
+    pub(crate) fn entry(&self) -> Entry {
         Entry {
             id: self.id,
             stamp: self.stamp,
@@ -47,7 +47,7 @@ impl Ledger {
     ///
     /// # Panics
     /// Panics if the entry would leave a gap or repeat an index.
-    pub fn push(&mut self, entry: Committed) {
+    pub(crate) fn push(&mut self, entry: Committed) {
         assert_eq!(entry.id.index, self.last().next(), "a gap in the ledger");
         self.entries.push(entry);
     }
@@ -60,7 +60,7 @@ impl Ledger {
 
     /// The entry at `index`, once committed.
     #[must_use]
-    pub fn get(&self, index: Index) -> Option<&Committed> {
+    pub(crate) fn get(&self, index: Index) -> Option<&Committed> {
         let position = usize::try_from(index.0.checked_sub(1)?).ok()?;
         self.entries.get(position)
     }
@@ -76,7 +76,7 @@ impl Ledger {
 
     /// The last index committed before `term`, which that term's leader must hold (Raft §5.4).
     #[must_use]
-    pub fn last_before(&self, term: Term) -> Index {
+    pub(crate) fn last_before(&self, term: Term) -> Index {
         let after = self
             .entries
             .partition_point(|entry| entry.committed_in < term);
@@ -89,14 +89,14 @@ impl Ledger {
     }
 
     /// All entries.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Committed> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Committed> {
         self.entries.iter()
     }
 }
 
 /// The hash of the log through `entry`, given that of the log before it.
 #[must_use]
-pub fn chain_hash(before: u128, entry: &Entry) -> u128 {
+pub(crate) fn chain_hash(before: u128, entry: &Entry) -> u128 {
     let bytes = Vec::with_capacity(entry.weight());
     let bytes = postcard::to_extend(entry, bytes).expect("an entry encodes");
     let seed = xxhash_rust::xxh3::xxh3_64(&before.to_le_bytes());

@@ -94,7 +94,7 @@ const ENTRY_BYTES: usize = 256;
 
 /// All checkers of a run.
 #[derive(Clone, Debug)]
-pub struct Checks {
+pub(crate) struct Checks {
     /// Whether the checks run. The simulation must not depend on it (X5).
     enabled: bool,
     /// Whether whole stores are compared with the model after every step.
@@ -234,20 +234,8 @@ struct Machine {
 }
 
 impl Checks {
-    /// Creates checkers for `initial_members`. `clock_resolution` is that of the coarsest clock.
-    #[must_use]
-    pub fn new(
-        enabled: bool,
-        initial_members: Configuration,
-        clock_resolution: Duration,
-        config: Config,
-    ) -> Self {
-        // With fixed members a quorum is just a count, so the order of the IDs does not matter.
-        let ids = initial_members.voters.iter().copied().collect();
-        Self::with_nodes(enabled, initial_members, ids, clock_resolution, config)
-    }
-
-    pub(crate) fn with_nodes(
+    /// Creates checkers for the nodes `ids`. `clock_resolution` is that of the coarsest clock.
+    pub(crate) fn new(
         enabled: bool,
         initial_members: Configuration,
         ids: Vec<NodeId>,
@@ -298,13 +286,13 @@ impl Checks {
     }
 
     /// Disables counters and timestamps, so that an exhaustive search can merge equivalent states.
-    pub const fn disable_counters(&mut self) {
+    pub(crate) const fn disable_counters(&mut self) {
         self.keeps_counters = false;
     }
 
     /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`. It must not
     /// keep doing so while an earlier snapshot is in flight (B5).
-    pub fn on_snapshot_request(
+    pub(crate) fn on_snapshot_request(
         &mut self,
         now: Time,
         node_index: usize,
@@ -319,35 +307,35 @@ impl Checks {
 
     /// Whether `node_index` has been shutting down long enough to fail its pending requests.
     #[must_use]
-    pub fn is_shutdown_overdue(&self, node_index: usize, now: Time) -> bool {
+    pub(crate) fn is_shutdown_overdue(&self, node_index: usize, now: Time) -> bool {
         let timeout = (self.config.election_timeout / 2).saturating_sub(self.clock_resolution);
         self.clocks_drift || now.since(self.records[node_index].shutdown_at) >= timeout
     }
 
     /// Compares whole stores with the model after every step from now on.
-    pub const fn audit_every_step(&mut self) {
+    pub(crate) const fn audit_every_step(&mut self) {
         self.audits_every_step = true;
     }
 
     /// Disables the checks that rely on bounded clock drift (C4).
-    pub const fn allow_clock_drift(&mut self) {
+    pub(crate) const fn allow_clock_drift(&mut self) {
         self.clocks_drift = true;
     }
 
     /// Records that a machine's clock is suspended until `until` (C5).
-    pub fn on_clock_suspended(&mut self, until: Time) {
+    pub(crate) fn on_clock_suspended(&mut self, until: Time) {
         self.suspended_until = self.suspended_until.max(until);
     }
 
     /// Whether checking is enabled.
     #[must_use]
-    pub const fn is_enabled(&self) -> bool {
+    pub(crate) const fn is_enabled(&self) -> bool {
         self.enabled
     }
 
     /// A node has recovered all durable state (R3, R11) and the right log (R4, R7).
     /// `repair_through` is set if corruption has removed its log entries through that index.
-    pub fn on_restart(
+    pub(crate) fn on_restart(
         &mut self,
         now: Time,
         node_index: usize,
@@ -404,7 +392,7 @@ impl Checks {
     }
 
     /// Records that a node's process has ended.
-    pub fn on_stop(&mut self, now: Time, node_index: usize) {
+    pub(crate) fn on_stop(&mut self, now: Time, node_index: usize) {
         self.outages.on_stop(now, node_index);
     }
 
@@ -517,7 +505,7 @@ impl Checks {
 
     /// T4: although the leader is killed every two election timeouts, no key lives longer than
     /// three times its TTL or `ttl_min`, whichever is longer.
-    pub fn check_expiry_under_churn(&self, now: Time, ttl_min: Duration) -> Verdict {
+    pub(crate) fn check_expiry_under_churn(&self, now: Time, ttl_min: Duration) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
@@ -525,7 +513,7 @@ impl Checks {
     }
 
     /// E5: every path of an idle node's store, including v2's hidden keys, matches the model.
-    pub fn check_all_paths(&self, node_index: usize, replica: &Replica) -> Verdict {
+    pub(crate) fn check_all_paths(&self, node_index: usize, replica: &Replica) -> Verdict {
         let store = replica.store();
         if !self.enabled || store.is_mid_entry() {
             return Ok(());

@@ -16,7 +16,7 @@ pub struct Violation {
 impl Violation {
     /// Creates a violation of property `id`.
     #[must_use]
-    pub fn new(id: &'static str, nodes: &[usize], what: String) -> Self {
+    pub(crate) fn new(id: &'static str, nodes: &[usize], what: String) -> Self {
         Self {
             id,
             nodes: nodes.to_vec(),

@@ -7,14 +7,15 @@ use quorate_core::Instant;
 use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
-pub use crate::time::{Time, nanos};
+pub use crate::time::Time;
+pub(crate) use crate::time::nanos;
 
 /// The largest clock rate error that core supports, in parts per million.
-pub const RATE_ERROR_PPM: u64 = quorate_core::time::RATE_ERROR_PER_MILLE * 1_000;
+pub(crate) const RATE_ERROR_PPM: u64 = quorate_core::time::RATE_ERROR_PER_MILLE * 1_000;
 
 /// A fault is identified by its kind, place and sequence number. This bit in the sequence number
 /// marks a fault at a clock's creation, so that it cannot collide with one at a later rate change.
-pub const CLOCK_CREATION: u64 = 1 << 37;
+pub(crate) const CLOCK_CREATION: u64 = 1 << 37;
 
 /// The largest rate error under C4 (drift beyond the supported bound), in parts per million.
 const EXCESSIVE_DRIFT_PPM: u64 = 50_000;
@@ -23,7 +24,7 @@ const MILLION: u64 = 1_000_000;
 
 /// The coarsest clock resolution under these fault intensities.
 #[must_use]
-pub const fn coarsest_resolution(intensities: &Intensities) -> Duration {
+pub(crate) const fn coarsest_resolution(intensities: &Intensities) -> Duration {
     Duration::from_nanos(if intensities.is_enabled(Fault::COARSE_CLOCK) {
         16 * MILLION
     } else {
@@ -33,7 +34,7 @@ pub const fn coarsest_resolution(intensities: &Intensities) -> Duration {
 
 /// A node's only clock. Each restart gives it a new origin, on which core must not depend.
 #[derive(Clone, Debug)]
-pub struct Clock {
+pub(crate) struct Clock {
     /// The true time at which the current rate takes effect. The clock is frozen until then.
     since: Time,
     reading: u64,
@@ -46,7 +47,7 @@ pub struct Clock {
 impl Clock {
     /// Creates a clock with a random origin and with the clock faults that apply at `site`.
     #[must_use]
-    pub fn new(now: Time, mut site: FaultSite<'_>, draw: &mut Draw) -> Self {
+    pub(crate) fn new(now: Time, mut site: FaultSite<'_>, draw: &mut Draw) -> Self {
         let is_coarse = site.chance(Fault::COARSE_CLOCK, draw);
         let resolution = if site.try_inject(Fault::COARSE_CLOCK, is_coarse) {
             *draw.pick(&[1, 10, 16]) * MILLION
@@ -78,14 +79,14 @@ impl Clock {
 
     /// What the node reads at true time `now`.
     #[must_use]
-    pub fn read(&self, now: Time) -> Instant {
+    pub(crate) fn read(&self, now: Time) -> Instant {
         let reading = self.exact_reading(now);
         Instant(reading - reading % self.resolution)
     }
 
     /// The first true time at which the node reads at least `deadline`.
     #[must_use]
-    pub fn true_time_of(&self, deadline: Instant) -> Time {
+    pub(crate) fn true_time_of(&self, deadline: Instant) -> Time {
         // A coarse clock shows the deadline only at its next tick.
         let Some(reading) = deadline.0.checked_next_multiple_of(self.resolution) else {
             return Time(u64::MAX);
@@ -97,7 +98,7 @@ impl Clock {
     }
 
     /// Changes the rate (C3), with an error of at most `bound` parts per million.
-    pub fn change_rate(&mut self, now: Time, bound: u64, draw: &mut Draw) {
+    pub(crate) fn change_rate(&mut self, now: Time, bound: u64, draw: &mut Draw) {
         self.reading = self.exact_reading(now);
         self.since = self.since.max(now);
         // Favor the extreme rates, which are the most likely to expose a bug.
@@ -109,19 +110,19 @@ impl Clock {
     }
 
     /// Freezes the clock until `until`, as on a suspended machine (C5).
-    pub fn suspend(&mut self, now: Time, until: Time) {
+    pub(crate) fn suspend(&mut self, now: Time, until: Time) {
         self.reading = self.exact_reading(now);
         self.since = self.since.max(until);
     }
 
     /// Ends a suspension.
-    pub fn wake(&mut self, now: Time) {
+    pub(crate) fn wake(&mut self, now: Time) {
         self.since = self.since.min(now);
     }
 
     /// Whether the clock is frozen.
     #[must_use]
-    pub fn is_suspended(&self, now: Time) -> bool {
+    pub(crate) fn is_suspended(&self, now: Time) -> bool {
         self.since > now
     }
 

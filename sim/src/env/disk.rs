@@ -7,20 +7,20 @@ use crate::faults::schedule::FaultSite;
 use crate::rng::Draw;
 
 /// The unit of atomic writes, unless writes are torn (D4).
-pub const SECTOR: usize = 512;
+pub(crate) const SECTOR: usize = 512;
 
 /// A sector of a file: the file's inode, and the sector's number in it.
-pub type Sector = (u64, usize);
+pub(crate) type Sector = (u64, usize);
 
 /// Whether `name` is the file name of a WAL segment.
-pub fn is_segment(name: &str) -> bool {
+pub(crate) fn is_segment(name: &str) -> bool {
     let number = name.strip_prefix("wal.");
     number.is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// How long jobs on one node's disk take.
 #[derive(Clone, Copy, Debug)]
-pub struct LatencyModel {
+pub(crate) struct LatencyModel {
     base: Duration,
     /// The factor by which the slow-disk fault (D15) multiplies latencies, or 1 without it.
     slowdown: u32,
@@ -29,7 +29,7 @@ pub struct LatencyModel {
 impl LatencyModel {
     /// Draws one node's base latency for the run. `slowdown` is the factor of a slow disk (D15).
     #[must_use]
-    pub fn new(slowdown: u32, draw: &mut Draw) -> Self {
+    pub(crate) fn new(slowdown: u32, draw: &mut Draw) -> Self {
         Self {
             base: Duration::from_micros(draw.between(50, 2_000)),
             slowdown,
@@ -37,12 +37,12 @@ impl LatencyModel {
     }
 
     /// Ends the slow-disk fault (D15).
-    pub const fn heal(&mut self) {
+    pub(crate) const fn heal(&mut self) {
         self.slowdown = 1;
     }
 
     /// The latency of a job that syncs.
-    pub fn sync_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
+    pub(crate) fn sync_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let mut latency = self.read_latency(site, draw);
         let intensities = site.intensities();
         // At full intensity, 0.2% of the syncs stall, for 1 to 30 s.
@@ -55,7 +55,7 @@ impl LatencyModel {
     }
 
     /// The latency of reading a slice. A stall can last until the history has changed.
-    pub fn slice_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
+    pub(crate) fn slice_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let latency = self.read_latency(site, draw);
         let stalls = draw.percent(site.intensities().scale(Fault::STALLED_SYNC, 30));
         if site.try_inject(Fault::STALLED_SYNC, stalls) {
@@ -65,7 +65,7 @@ impl LatencyModel {
     }
 
     /// The latency of a read-only job, which never stalls.
-    pub fn read_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
+    pub(crate) fn read_latency(&self, site: &mut FaultSite<'_>, draw: &mut Draw) -> Duration {
         let mut latency = (self.base + Duration::from_micros(draw.skewed(100))) * self.slowdown;
         let is_late = draw.percent(site.intensities().scale(Fault::SLOW_SYNC, 40));
         if site.try_inject(Fault::SLOW_SYNC, is_late) {

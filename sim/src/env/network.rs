@@ -17,20 +17,20 @@ use crate::rng::{Draw, Purpose, Seed};
 pub type Packet = Arc<[u8]>;
 
 /// The number of message kinds, any one of which a fault can drop (N12). Snapshots are the last.
-pub const KINDS: u64 = 12;
+pub(crate) const KINDS: u64 = 12;
 
 /// The message kind of a vote response.
-pub const VOTE_REPLY: u8 = 3;
+pub(crate) const VOTE_REPLY: u8 = 3;
 
 /// The message kind that transfers leadership.
-pub const TIMEOUT_NOW: u8 = 6;
+pub(crate) const TIMEOUT_NOW: u8 = 6;
 
 /// The message kind of snapshot data.
-pub const SNAPSHOT: u8 = 11;
+pub(crate) const SNAPSHOT: u8 = 11;
 
 /// The kind of a message.
 #[must_use]
-pub const fn kind_of(body: &MessageBody) -> u8 {
+pub(crate) const fn kind_of(body: &MessageBody) -> u8 {
     match body {
         MessageBody::PreVote { .. } => 0,
         MessageBody::PreVoteReply { .. } => 1,
@@ -60,7 +60,7 @@ pub(crate) enum Direction {
 
 /// All links of a cluster.
 #[derive(Debug)]
-pub struct Network {
+pub(crate) struct Network {
     seed: Seed,
     node_count: usize,
     /// The longest election timeout, which is the unit for partition durations.
@@ -110,7 +110,7 @@ pub(crate) struct Cut {
 impl Network {
     /// The network of `node_count` nodes.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         seed: Seed,
         node_count: usize,
         schedule: &mut FaultSchedule,
@@ -131,7 +131,7 @@ impl Network {
     }
 
     /// Sends a packet of `kind` and returns its arrival times: none, one or several.
-    pub fn send(
+    pub(crate) fn send(
         &mut self,
         now: Time,
         from: usize,
@@ -242,7 +242,13 @@ impl Network {
 
     /// The fault that blocks a packet of `kind` now, if any.
     #[must_use]
-    pub fn blocking_fault(&self, now: Time, from: usize, to: usize, kind: u8) -> Option<Fault> {
+    pub(crate) fn blocking_fault(
+        &self,
+        now: Time,
+        from: usize,
+        to: usize,
+        kind: u8,
+    ) -> Option<Fault> {
         let link = from * self.node_count + to;
         self.cuts
             .iter()
@@ -269,7 +275,7 @@ impl Network {
 
     /// Whether any link is cut or stalled.
     #[must_use]
-    pub fn is_disturbed(&self, now: Time) -> bool {
+    pub(crate) fn is_disturbed(&self, now: Time) -> bool {
         let is_stalled = |link: &Link| {
             let is_bursty = link.bursts.is_some_and(|bursts| bursts.until > now);
             is_bursty || link.stalled_until > now
@@ -279,19 +285,25 @@ impl Network {
 
     /// Whether a packet sent at `sent` was lost to a connection reset.
     #[must_use]
-    pub fn was_reset(&self, from: usize, to: usize, sent: Time) -> bool {
+    pub(crate) fn was_reset(&self, from: usize, to: usize, sent: Time) -> bool {
         sent < self.links[from * self.node_count + to].reset
     }
 
     /// Resets the connection between two nodes (N11).
-    pub fn reset(&mut self, now: Time, one: usize, other: usize) {
+    pub(crate) fn reset(&mut self, now: Time, one: usize, other: usize) {
         for (from, to) in [(one, other), (other, one)] {
             self.links[from * self.node_count + to].reset = now;
         }
     }
 
     /// The arrival time of a stream chunk sent now. Streams delay chunks, but never lose them.
-    pub fn stream_arrival(&self, now: Time, from: usize, to: usize, draw: &mut Draw) -> Time {
+    pub(crate) fn stream_arrival(
+        &self,
+        now: Time,
+        from: usize,
+        to: usize,
+        draw: &mut Draw,
+    ) -> Time {
         let link = &self.links[from * self.node_count + to];
         let latency = link.base_latency + draw.duration_around(link.mean_jitter);
         link.delivery_time(now + latency)
@@ -302,7 +314,7 @@ impl Network {
         clippy::wildcard_enum_match_arm,
         reason = "the other faults are not scheduled network faults"
     )]
-    pub fn inject(
+    pub(crate) fn inject(
         &mut self,
         fault: Fault,
         now: Time,
@@ -372,7 +384,7 @@ impl Network {
     }
 
     /// Ends all faults, making every link fast and lossless.
-    pub fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.cuts.clear();
         for link in &mut self.links {
             *link = Link {
@@ -384,7 +396,7 @@ impl Network {
     }
 
     /// Holds all messages to and from `node` until `until`.
-    pub fn stall(&mut self, node: usize, until: Time) {
+    pub(crate) fn stall(&mut self, node: usize, until: Time) {
         for (link, from, to) in self.directed_links() {
             if from == node || to == node {
                 let link = &mut self.links[link];
@@ -407,7 +419,7 @@ impl Network {
     }
 
     /// Partitions `node` until `until`, as for a machine that wakes from suspension.
-    pub fn cut_off(&mut self, node: usize, now: Time, until: Time) {
+    pub(crate) fn cut_off(&mut self, node: usize, now: Time, until: Time) {
         let links = self.links_where(|from, to| to == node || from == node);
         self.cuts
             .push(Cut::new(Fault::PARTITION, links, now, until));
@@ -429,14 +441,14 @@ impl Network {
     }
 
     /// Sets a constant latency on every link.
-    pub fn set_latency(&mut self, base_latency: Duration) {
+    pub(crate) fn set_latency(&mut self, base_latency: Duration) {
         for link in &mut self.links {
             (link.base_latency, link.mean_jitter) = (base_latency, Duration::ZERO);
         }
     }
 
     /// Permanently blocks the links between two nodes, in both directions.
-    pub fn cut_between(&mut self, one: usize, other: usize) {
+    pub(crate) fn cut_between(&mut self, one: usize, other: usize) {
         let is_between = |from, to| [(one, other), (other, one)].contains(&(from, to));
         self.cut_permanently(Fault::BRIDGED_PARTITION, self.links_where(is_between));
     }
@@ -555,7 +567,7 @@ impl Cut {
 
 /// The arrival times of a packet: at most the original, a duplicate, and a much later replay.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Arrivals {
+pub(crate) struct Arrivals {
     times: [Time; 3],
     len: usize,
     /// Whether the transport notices that the packet was lost.
@@ -580,7 +592,7 @@ impl Arrivals {
 
     /// The arrival times, unsorted.
     #[must_use]
-    pub fn times(&self) -> &[Time] {
+    pub(crate) fn times(&self) -> &[Time] {
         &self.times[..self.len]
     }
 }

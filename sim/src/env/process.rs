@@ -7,7 +7,7 @@ use crate::faults::kind::Kind;
 use crate::rng::Draw;
 
 /// How long a crashed node stays down: mostly less than an election, sometimes much longer.
-pub fn downtime(timeout_max: Duration, draw: &mut Draw) -> Duration {
+pub(crate) fn downtime(timeout_max: Duration, draw: &mut Draw) -> Duration {
     let mean = match draw.below(4) {
         0 => nanos(timeout_max) / 20,
         1 | 2 => nanos(timeout_max),
@@ -17,13 +17,13 @@ pub fn downtime(timeout_max: Duration, draw: &mut Draw) -> Duration {
 }
 
 /// How long a pause lasts: from 1 ms to 60 s, and rarely more than a few election timeouts.
-pub fn pause(timeout_max: Duration, draw: &mut Draw) -> Duration {
+pub(crate) fn pause(timeout_max: Duration, draw: &mut Draw) -> Duration {
     let mean = *draw.pick(&[10_000_000, nanos(timeout_max) / 2, 2 * nanos(timeout_max)]);
     Duration::from_nanos(draw.skewed(mean).clamp(1_000_000, 60_000_000_000))
 }
 
 /// The time until the next fault of `kind`, at `intensity` percent.
-pub fn gap(kind: &Kind, intensity: u64, timeout_max: Duration, draw: &mut Draw) -> Duration {
+pub(crate) fn gap(kind: &Kind, intensity: u64, timeout_max: Duration, draw: &mut Draw) -> Duration {
     assert!(
         intensity > 0 && kind.gap > 0,
         "{} is not a scheduled fault",

@@ -8,7 +8,7 @@ use quorate_core::store::SliceId;
 
 /// What the tables of a checkpoint hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tables {
+pub(crate) struct Tables {
     /// The rows, where a checker needs them.
     pub rows: Rc<Rows>,
     /// The last entry they contain.
@@ -18,4 +18,4 @@ pub struct Tables {
 }
 
 /// Rows by their keys.
-pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+pub(crate) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;

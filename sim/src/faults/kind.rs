@@ -102,7 +102,7 @@ const COUNT: usize = catalog::NETWORK.len()
 impl Fault {
     /// The fault's catalog entry.
     #[must_use]
-    pub fn kind(self) -> &'static Kind {
+    pub(crate) fn kind(self) -> &'static Kind {
         kinds()
             .find(|kind| kind.fault == self)
             .expect("every kind is in a table")
@@ -161,7 +161,7 @@ pub enum Shown {
 }
 
 /// All kinds, family by family.
-pub fn kinds() -> impl Iterator<Item = &'static Kind> {
+pub(crate) fn kinds() -> impl Iterator<Item = &'static Kind> {
     profile_kinds().chain(catalog::INDEPENDENT)
 }
 
@@ -184,13 +184,13 @@ pub struct Intensities([u64; COUNT]);
 impl Intensities {
     /// Disables every kind.
     #[must_use]
-    pub const fn off() -> Self {
+    pub(crate) const fn off() -> Self {
         Self([0; COUNT])
     }
 
     /// Disables a random half of the kinds, and gives the others random intensities.
     #[must_use]
-    pub fn swarm(draw: &mut Draw) -> Self {
+    pub(crate) fn swarm(draw: &mut Draw) -> Self {
         let mut intensities = Self::off();
         let mut faults: Vec<Fault> = profile_kinds().map(|kind| kind.fault).collect();
         faults.sort_unstable();
@@ -213,7 +213,7 @@ impl Intensities {
 
     /// Returns these intensities with the overrides in `overrides`.
     #[must_use]
-    pub fn with(mut self, overrides: &[(Fault, u64)]) -> Self {
+    pub(crate) fn with(mut self, overrides: &[(Fault, u64)]) -> Self {
         for &(fault, percent) in overrides {
             self.set(fault, percent);
         }
@@ -222,19 +222,19 @@ impl Intensities {
 
     /// The intensity of `fault` in percent.
     #[must_use]
-    pub const fn of(&self, fault: Fault) -> u64 {
+    pub(crate) const fn of(&self, fault: Fault) -> u64 {
         self.0[fault as usize]
     }
 
     /// Whether `fault` is enabled.
     #[must_use]
-    pub const fn is_enabled(&self, fault: Fault) -> bool {
+    pub(crate) const fn is_enabled(&self, fault: Fault) -> bool {
         self.of(fault) > 0
     }
 
     /// Scales `full` by the intensity of `fault`.
     #[must_use]
-    pub const fn scale(&self, fault: Fault, full: u64) -> u64 {
+    pub(crate) const fn scale(&self, fault: Fault, full: u64) -> u64 {
         full * self.of(fault) / 100
     }
 }
@@ -282,7 +282,7 @@ impl Default for Counters {
 
 impl Counters {
     /// Counts one occurrence of `fault`.
-    pub const fn count(&mut self, fault: Fault) {
+    pub(crate) const fn count(&mut self, fault: Fault) {
         self.0[fault as usize] += 1;
     }
 
@@ -293,7 +293,7 @@ impl Counters {
     }
 
     /// Adds the counts of another run.
-    pub fn add(&mut self, other: &Self) {
+    pub(crate) fn add(&mut self, other: &Self) {
         for (count, other_count) in self.0.iter_mut().zip(&other.0) {
             *count += other_count;
         }

@@ -35,7 +35,7 @@ pub enum Place {
 impl Place {
     /// This place after removing node `removed`, or `None` if it involves that node.
     #[must_use]
-    pub fn without(self, removed: usize) -> Option<Self> {
+    pub(crate) fn without(self, removed: usize) -> Option<Self> {
         Some(match self {
             Self::Node(at) => Self::Node(index_after_removal(at, removed)?),
             Self::Link(from, to) => Self::Link(
@@ -49,7 +49,7 @@ impl Place {
 
 /// The new index of a node after removing node `removed`, or `None` for that node itself.
 #[must_use]
-pub fn index_after_removal(node_index: usize, removed: usize) -> Option<usize> {
+pub(crate) fn index_after_removal(node_index: usize, removed: usize) -> Option<usize> {
     (node_index != removed).then(|| node_index - usize::from(node_index > removed))
 }
 
@@ -146,7 +146,7 @@ impl FromStr for Occasion {
 
 /// Decides which faults occur in one run, counts them, and optionally records them for a plan.
 #[derive(Clone, Debug)]
-pub struct FaultSchedule {
+pub(crate) struct FaultSchedule {
     /// The intensity of each kind.
     pub intensities: Intensities,
     /// How often each kind happened.
@@ -161,7 +161,7 @@ pub struct FaultSchedule {
 impl FaultSchedule {
     /// Creates a schedule of random faults.
     #[must_use]
-    pub fn random(intensities: Intensities) -> Self {
+    pub(crate) fn random(intensities: Intensities) -> Self {
         Self {
             intensities,
             counters: Counters::default(),
@@ -173,7 +173,7 @@ impl FaultSchedule {
 
     /// A schedule of exactly these `occasions`.
     #[must_use]
-    pub fn planned(intensities: Intensities, occasions: BTreeSet<Occasion>) -> Self {
+    pub(crate) fn planned(intensities: Intensities, occasions: BTreeSet<Occasion>) -> Self {
         Self {
             planned: Some(occasions),
             ..Self::random(intensities)
@@ -193,13 +193,13 @@ impl FaultSchedule {
     }
 
     /// Starts recording the faults that occur.
-    pub fn start_recording(&mut self) {
+    pub(crate) fn start_recording(&mut self) {
         self.recorded = Some(Vec::new());
     }
 
     /// The recorded faults, in order.
     #[must_use]
-    pub fn recorded(&self) -> &[(Time, Occasion)] {
+    pub(crate) fn recorded(&self) -> &[(Time, Occasion)] {
         self.recorded.as_deref().unwrap_or_default()
     }
 
@@ -207,7 +207,13 @@ impl FaultSchedule {
     /// decides. Otherwise the result is `chance`, the caller's own random decision. If the fault
     /// then occurs, call [`Self::record_and_count`] or [`Self::record`].
     #[must_use]
-    pub fn should_inject(&self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
+    pub(crate) fn should_inject(
+        &self,
+        fault: Fault,
+        place: Place,
+        count: u64,
+        chance: bool,
+    ) -> bool {
         match &self.planned {
             None => chance,
             Some(planned) => planned.contains(&Occasion::new(fault, place, count)),
@@ -215,20 +221,26 @@ impl FaultSchedule {
     }
 
     /// Records and counts a fault that took effect.
-    pub fn record_and_count(&mut self, fault: Fault, place: Place, count: u64) {
+    pub(crate) fn record_and_count(&mut self, fault: Fault, place: Place, count: u64) {
         self.counters.count(fault);
         self.record(fault, place, count);
     }
 
     /// Records a fault whose effects, if any, are counted later.
-    pub fn record(&mut self, fault: Fault, place: Place, count: u64) {
+    pub(crate) fn record(&mut self, fault: Fault, place: Place, count: u64) {
         if let Some(recorded) = &mut self.recorded {
             recorded.push((self.now, Occasion::new(fault, place, count)));
         }
     }
 
     /// Decides whether `fault` occurs here, and records and counts it if so.
-    pub fn try_inject(&mut self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
+    pub(crate) fn try_inject(
+        &mut self,
+        fault: Fault,
+        place: Place,
+        count: u64,
+        chance: bool,
+    ) -> bool {
         let is_injected = self.should_inject(fault, place, count, chance);
         if is_injected {
             self.record_and_count(fault, place, count);
@@ -237,7 +249,7 @@ impl FaultSchedule {
     }
 
     /// Decides whether `fault` occurs here, and records it if so. The caller counts its effects.
-    pub fn try_arm(&mut self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
+    pub(crate) fn try_arm(&mut self, fault: Fault, place: Place, count: u64, chance: bool) -> bool {
         let is_armed = self.should_inject(fault, place, count, chance);
         if is_armed {
             self.record(fault, place, count);
@@ -246,18 +258,18 @@ impl FaultSchedule {
     }
 
     /// Counts an effect of a fault that was recorded earlier.
-    pub const fn count(&mut self, fault: Fault) {
+    pub(crate) const fn count(&mut self, fault: Fault) {
         self.counters.count(fault);
     }
 
     /// Stops all faults.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.intensities = Intensities::off();
         self.planned = None;
     }
 
     /// The schedule for one place and sequence number.
-    pub const fn site(&mut self, place: Place, count: u64) -> FaultSite<'_> {
+    pub(crate) const fn site(&mut self, place: Place, count: u64) -> FaultSite<'_> {
         FaultSite {
             faults: self,
             place,
@@ -268,7 +280,7 @@ impl FaultSchedule {
 
 /// The fault schedule for one place and sequence number.
 #[derive(Debug)]
-pub struct FaultSite<'a> {
+pub(crate) struct FaultSite<'a> {
     faults: &'a mut FaultSchedule,
     place: Place,
     count: u64,
@@ -277,30 +289,30 @@ pub struct FaultSite<'a> {
 impl FaultSite<'_> {
     /// The intensity of each kind.
     #[must_use]
-    pub const fn intensities(&self) -> &Intensities {
+    pub(crate) const fn intensities(&self) -> &Intensities {
         &self.faults.intensities
     }
 
     /// Draws whether `fault` applies. If it is enabled, the probability is at least one half and
     /// rises with its intensity.
-    pub fn chance(&self, fault: Fault, draw: &mut Draw) -> bool {
+    pub(crate) fn chance(&self, fault: Fault, draw: &mut Draw) -> bool {
         let intensity = self.faults.intensity(fault);
         draw.percent(if intensity > 0 { 50 + intensity / 2 } else { 0 })
     }
 
     /// Decides on `fault` by [chance](Self::chance) or by plan. The caller counts its effects.
-    pub fn try_arm(&mut self, fault: Fault, draw: &mut Draw) -> bool {
+    pub(crate) fn try_arm(&mut self, fault: Fault, draw: &mut Draw) -> bool {
         let chance = self.chance(fault, draw);
         self.faults.try_arm(fault, self.place, self.count, chance)
     }
 
     /// [`FaultSchedule::count`].
-    pub const fn count(&mut self, fault: Fault) {
+    pub(crate) const fn count(&mut self, fault: Fault) {
         self.faults.count(fault);
     }
 
     /// [`FaultSchedule::try_inject`].
-    pub fn try_inject(&mut self, fault: Fault, chance: bool) -> bool {
+    pub(crate) fn try_inject(&mut self, fault: Fault, chance: bool) -> bool {
         self.faults
             .try_inject(fault, self.place, self.count, chance)
     }

@@ -80,7 +80,7 @@ impl Mix {
     /// The mix of one run: a random half of the kinds is off. `timeout_max` is the longest election
     /// timeout, to which the longest TTL is proportional.
     #[must_use]
-    pub fn new(profile: Profile, timeout_max: Duration, draw: &mut Draw) -> Self {
+    pub(crate) fn new(profile: Profile, timeout_max: Duration, draw: &mut Draw) -> Self {
         let mut weights = Kind::ALL.map(|(_, weight)| {
             let is_enabled = draw.percent(50);
             let strength = draw.between(1, 4);
@@ -132,7 +132,7 @@ impl Mix {
     /// Generates the key paths. They include nested and hidden keys, siblings that share a prefix,
     /// and a sibling that sorts immediately after a directory's contents.
     #[must_use]
-    pub fn paths(&self, seed: Seed) -> Vec<Path> {
+    pub(crate) fn paths(&self, seed: Seed) -> Vec<Path> {
         const NAMES: [&str; 8] = ["foo", "foobar", "_x", "a", "a!", "b", "dir", "dir0"];
         let mut paths = Vec::new();
         for number in 0..self.keys {

@@ -367,7 +367,7 @@ impl Options {
 
     /// The longest election timeout. Most durations in a run are multiples of it.
     #[must_use]
-    pub fn election_timeout_max(&self) -> Duration {
+    pub(crate) fn election_timeout_max(&self) -> Duration {
         longest_election(&self.config)
     }
 
@@ -398,7 +398,7 @@ impl Options {
 
     /// Whether corruption may affect a majority.
     #[must_use]
-    pub fn exceeds_fault_model(&self) -> bool {
+    pub(crate) fn exceeds_fault_model(&self) -> bool {
         self.run.profile == Profile::Beyond
     }
 }
@@ -418,7 +418,7 @@ fn upgrade_intensity(run: Run, draw: &mut Draw) -> u64 {
 
 /// The longest election timeout of `config`.
 #[must_use]
-pub fn longest_election(config: &Config) -> Duration {
+pub(crate) fn longest_election(config: &Config) -> Duration {
     2 * config.election_timeout
 }
 

@@ -94,7 +94,7 @@ pub struct Running(Mutex<Vec<(Run, Instant)>>);
 impl Running {
     /// The runs that have taken at least `duration` so far, each with its time.
     #[must_use]
-    pub fn slower_than(&self, duration: Duration) -> Vec<(Run, Duration)> {
+    pub(crate) fn slower_than(&self, duration: Duration) -> Vec<(Run, Duration)> {
         let runs = self.lock();
         let times = runs.iter().map(|(run, start)| (*run, start.elapsed()));
         times.filter(|(_, time)| *time >= duration).collect()
@@ -216,7 +216,7 @@ pub fn default_run(seed: u64) -> Run {
 /// The profile for a seed of the default sweep, apart from churn. Every fifth seed takes the next
 /// of the focused profiles in turn, and the others take `swarm`.
 #[must_use]
-pub fn default_profile(seed: u64) -> Profile {
+pub(crate) fn default_profile(seed: u64) -> Profile {
     let focused_profiles = &Profile::ALL[1..];
     match (seed % 5, usize::try_from(seed / 5)) {
         (4, Ok(round)) => focused_profiles[round % focused_profiles.len()],

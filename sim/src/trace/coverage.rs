@@ -18,12 +18,12 @@ impl Default for Marks {
 
 impl Marks {
     /// Records `mark` as reached.
-    pub const fn add(&mut self, mark: Mark) {
+    pub(crate) const fn add(&mut self, mark: Mark) {
         self.add_if(true, mark);
     }
 
     /// Records `mark` as reached if `is_reached`.
-    pub const fn add_if(&mut self, is_reached: bool, mark: Mark) {
+    pub(crate) const fn add_if(&mut self, is_reached: bool, mark: Mark) {
         self.0[mark as usize] |= is_reached as u64;
     }
 
@@ -39,13 +39,13 @@ impl Marks {
 
     /// The number of runs that reached `mark`.
     #[must_use]
-    pub const fn of(&self, mark: Mark) -> u64 {
+    pub(crate) const fn of(&self, mark: Mark) -> u64 {
         self.0[mark as usize]
     }
 
     /// Whether `mark` was reached.
     #[must_use]
-    pub const fn contains(&self, mark: Mark) -> bool {
+    pub(crate) const fn contains(&self, mark: Mark) -> bool {
         self.of(mark) > 0
     }
 
@@ -58,7 +58,7 @@ impl Marks {
 
     /// The number of marks that at least one run reached.
     #[must_use]
-    pub fn reached(&self) -> usize {
+    pub(crate) fn reached(&self) -> usize {
         self.0.iter().filter(|&&runs| runs > 0).count()
     }
 

@@ -199,7 +199,7 @@ impl Event {
         clippy::wildcard_enum_match_arm,
         reason = "a pause does not defer the others"
     )]
-    pub fn node_index(&self) -> Option<usize> {
+    pub(crate) fn node_index(&self) -> Option<usize> {
         match *self {
             Self::Deliver { to: node, .. }
             | Self::Timer { node, .. }
@@ -219,7 +219,7 @@ impl Event {
 
     /// Whether the event occurs only before the heal phase.
     #[must_use]
-    pub const fn is_fault_phase_only(&self) -> bool {
+    pub(crate) const fn is_fault_phase_only(&self) -> bool {
         self.is_injection()
             || matches!(
                 self,
@@ -229,14 +229,14 @@ impl Event {
 
     /// Whether the event injects a fault.
     #[must_use]
-    pub const fn is_injection(&self) -> bool {
+    pub(crate) const fn is_injection(&self) -> bool {
         matches!(self, Self::Inject { .. } | Self::KillLeader { .. })
     }
 
     /// The event's kind and subject, for the trace hash and for ordering simultaneous events. The
     /// subject is usually a node or client. Changing a number changes the hashes of existing runs.
     #[must_use]
-    pub fn kind_and_subject(&self) -> (u8, u64) {
+    pub(crate) fn kind_and_subject(&self) -> (u8, u64) {
         match *self {
             // First, so that the events that a pause deferred run before new ones.
             Self::Resume { node } => (0, node as u64),
@@ -280,7 +280,7 @@ impl Event {
 
     /// A hash of the event's remaining fields.
     #[must_use]
-    pub fn payload(&self) -> u64 {
+    pub(crate) fn payload(&self) -> u64 {
         match self {
             Self::Deliver { from, packet, .. } => xxh3_64(packet) ^ *from as u64,
             Self::Timer { number, .. } | Self::WalDone { job: number, .. } => *number,

@@ -8,23 +8,23 @@ use crate::env::clock::Time;
 
 /// A replica submits a write to its disk. This kind and the following ones are not queue events,
 /// whose kinds have lower numbers.
-pub const PERSIST: u8 = 100;
+pub(crate) const PERSIST: u8 = 100;
 /// A replica sends a message.
-pub const SEND: u8 = 101;
+pub(crate) const SEND: u8 = 101;
 /// A replica delivers an event to watches.
-pub const NOTIFY: u8 = 102;
+pub(crate) const NOTIFY: u8 = 102;
 /// A member's process ends.
-pub const PROCESS_END: u8 = 103;
+pub(crate) const PROCESS_END: u8 = 103;
 /// A replica responds to a request.
-pub const RESPONSE: u8 = 104;
+pub(crate) const RESPONSE: u8 = 104;
 /// The bootstrap simulation has run.
-pub const BOOTSTRAP: u8 = 105;
+pub(crate) const BOOTSTRAP: u8 = 105;
 /// A client that is subject to permissions acts, or a server task that handles its call.
 pub(crate) const SESSION: u8 = 140;
 pub(crate) const STORAGE: u8 = 141;
 
 /// The hash of a run so far. Equal runs have equal hashes, however checked or logged (X5).
-pub struct Trace {
+pub(crate) struct Trace {
     hasher: Xxh3,
     steps: u64,
 }
@@ -32,7 +32,7 @@ pub struct Trace {
 impl Trace {
     /// Creates an empty trace.
     #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             hasher: Xxh3::with_seed(0),
             steps: 0,
@@ -40,7 +40,7 @@ impl Trace {
     }
 
     /// Adds an event of `kind` at `node` to the hash.
-    pub fn event(&mut self, now: Time, kind: u8, node: u64, payload: u64) {
+    pub(crate) fn event(&mut self, now: Time, kind: u8, node: u64, payload: u64) {
         self.steps += 1;
         let mut bytes = [0; 25];
         bytes[0] = kind;
@@ -52,13 +52,13 @@ impl Trace {
 
     /// The number of events so far.
     #[must_use]
-    pub const fn steps(&self) -> u64 {
+    pub(crate) const fn steps(&self) -> u64 {
         self.steps
     }
 
     /// The hash.
     #[must_use]
-    pub fn hash(&self) -> u128 {
+    pub(crate) fn hash(&self) -> u128 {
         self.hasher.digest128()
     }
 }

@@ -17,7 +17,7 @@ const LABEL_CHARS_MAX: usize = 240;
 
 /// A request's description, its key, and whether it is a write.
 #[must_use]
-pub fn request(request: &Invocation) -> (String, String, bool) {
+pub(crate) fn request(request: &Invocation) -> (String, String, bool) {
     match request {
         Invocation::Write(command) => {
             let (description, key) = self::command(command);
@@ -29,7 +29,7 @@ pub fn request(request: &Invocation) -> (String, String, bool) {
 
 /// A command's description and key.
 #[must_use]
-pub fn command(command: &Command) -> (String, String) {
+pub(crate) fn command(command: &Command) -> (String, String) {
     let (description, key) = match &command.operation {
         Operation::Put(put) => {
             let path = &put.path;
@@ -109,7 +109,7 @@ fn read_query(query: &Query) -> String {
 
 /// An entry's description and key.
 #[must_use]
-pub fn entry(entry: &Entry) -> (String, String) {
+pub(crate) fn entry(entry: &Entry) -> (String, String) {
     match &entry.payload {
         Payload::Empty => ("empty".to_owned(), String::new()),
         Payload::Command(command) => self::command(command),
@@ -124,7 +124,7 @@ pub fn entry(entry: &Entry) -> (String, String) {
 
 /// A response's description, and the last entry applied when it was produced.
 #[must_use]
-pub fn response(result: &Result<Response, RequestError>) -> (String, Option<LogId>) {
+pub(crate) fn response(result: &Result<Response, RequestError>) -> (String, Option<LogId>) {
     match result {
         Ok(Response { header, body }) => {
             let text = match body {
@@ -159,7 +159,7 @@ fn tree_summary(tree: &Tree) -> String {
 
 /// An event, as a watcher sees it.
 #[must_use]
-pub fn event(event: &Event) -> String {
+pub(crate) fn event(event: &Event) -> String {
     let value = event
         .node
         .value
@@ -187,7 +187,7 @@ pub(crate) fn v3_update(update: &WatchUpdate) -> String {
 
 /// Describes a v2 watch request.
 #[must_use]
-pub fn watch(filter: &Filter, since: Option<V2Index>) -> String {
+pub(crate) fn watch(filter: &Filter, since: Option<V2Index>) -> String {
     let recursive_suffix = if filter.recursive { "/**" } else { "" };
     let since = since.map_or("now".to_owned(), |since| since.to_string());
     truncate(format!(
@@ -198,7 +198,7 @@ pub fn watch(filter: &Filter, since: Option<V2Index>) -> String {
 
 /// Truncates a long label.
 #[must_use]
-pub fn truncate(text: String) -> String {
+pub(crate) fn truncate(text: String) -> String {
     match text.char_indices().nth(LABEL_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,

@@ -31,21 +31,15 @@ pub struct Line {
 impl Log {
     /// A log that keeps the last `lines_max` lines.
     #[must_use]
-    pub const fn new(lines_max: usize) -> Self {
+    pub(crate) const fn new(lines_max: usize) -> Self {
         match lines_max {
             0 => Self::Off,
             lines_max => Self::Keep(lines_max, VecDeque::new()),
         }
     }
 
-    /// Whether logging is enabled.
-    #[must_use]
-    pub const fn is_on(&self) -> bool {
-        matches!(self, Self::Keep(..))
-    }
-
     /// Logs an event that concerns `nodes`.
-    pub fn line(
+    pub(crate) fn line(
         &mut self,
         now: Time,
         step: u64,

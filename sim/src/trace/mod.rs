@@ -8,4 +8,4 @@ pub mod log;
 pub(crate) mod readable;
 pub mod timeline;
 
-pub use hash::*;
+pub(crate) use hash::*;

@@ -93,7 +93,7 @@ impl Pending {
 
     /// The current attempt of this operation by `client`, who awaits no response to a duplicate.
     #[must_use]
-    pub fn current_attempt(&self, client: usize, is_duplicate: bool) -> Attempt {
+    pub(crate) fn current_attempt(&self, client: usize, is_duplicate: bool) -> Attempt {
         Attempt {
             client,
             operation: self.operation,
@@ -106,7 +106,7 @@ impl Pending {
 
     /// Whether it carries a request ID, and so may be repeated.
     #[must_use]
-    pub fn has_request_id(&self) -> bool {
+    pub(crate) fn has_request_id(&self) -> bool {
         matches!(&self.asked, Invocation::Write(command) if command.client.is_some())
     }
 }
@@ -192,7 +192,7 @@ impl Stream {
 
 /// What a client does next.
 #[derive(Clone, Debug)]
-pub enum Step {
+pub(crate) enum Step {
     /// Retry the operation.
     Ask {
         /// The delay before the retry.
@@ -205,7 +205,7 @@ pub enum Step {
 impl Client {
     /// A client that has done nothing yet.
     #[must_use]
-    pub fn new(number: usize, options: &Options) -> Self {
+    pub(crate) fn new(number: usize, options: &Options) -> Self {
         Self {
             number,
             begun: 0,
@@ -221,7 +221,7 @@ impl Client {
     }
 
     /// Generates the client's next operation.
-    pub fn generate(
+    pub(crate) fn generate(
         &mut self,
         seed: Seed,
         options: &Options,
@@ -322,7 +322,7 @@ impl Client {
     }
 
     /// Begins an operation, as a pending operation or as a stream to open.
-    pub fn begin(&mut self, generated: GeneratedOperation) -> Started {
+    pub(crate) fn begin(&mut self, generated: GeneratedOperation) -> Started {
         self.begun = generated.number;
         let operation = ((self.number as u64) << 32) | self.begun;
         let node_index = generated.node_index();
@@ -361,7 +361,7 @@ impl Client {
     }
 
     /// Creates a stream for the first event from `since` on, at any key, and returns its number.
-    pub fn add_history_watch(&mut self, since: V2Index) -> u64 {
+    pub(crate) fn add_history_watch(&mut self, since: V2Index) -> u64 {
         self.begun += 1;
         let number = ((self.number as u64) << 32) | self.begun;
         let stream = Stream {
@@ -382,7 +382,7 @@ impl Client {
     }
 
     /// Handles the response to the current attempt, and returns what the client does next.
-    pub fn on_response(
+    pub(crate) fn on_response(
         &mut self,
         result: &Result<Response, RequestError>,
         node_index_of: impl Fn(NodeId) -> Option<usize>,
@@ -414,7 +414,7 @@ impl Client {
     }
 
     /// Handles an attempt that ended without a response, so that its outcome is unknown.
-    pub fn on_unknown_outcome(
+    pub(crate) fn on_unknown_outcome(
         &mut self,
         options: &Options,
         mut site: FaultSite<'_>,
@@ -446,13 +446,13 @@ impl Client {
     }
 
     /// Handles an attempt that the node did not accept.
-    pub fn on_connection_refused(&mut self, options: &Options, draw: &mut Draw) -> Step {
+    pub(crate) fn on_connection_refused(&mut self, options: &Options, draw: &mut Draw) -> Step {
         self.favourite = draw.index(options.members);
         self.retry(options.config.heartbeat_interval, draw)
     }
 
     /// Kills the client (K4). It loses its state and continues as a new client.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.pending = None;
         self.memory = Memory::default();
         self.v3 = v3::Memory::default();
@@ -461,7 +461,7 @@ impl Client {
     }
 
     /// Handles an event for `stream`, and returns what the watcher does next.
-    pub fn on_event(&mut self, stream: u64, event: &Event) -> Read {
+    pub(crate) fn on_event(&mut self, stream: u64, event: &Event) -> Read {
         let Some(state) = self.streams.get_mut(&stream) else {
             return Read::On;
         };
@@ -480,7 +480,7 @@ impl Client {
     }
 
     /// Handles the end of a watch of `stream`, and returns whether to reopen it.
-    pub fn on_watch_end(&mut self, stream: u64, reason: EndReason, resume: V2Index) -> bool {
+    pub(crate) fn on_watch_end(&mut self, stream: u64, reason: EndReason, resume: V2Index) -> bool {
         let Some(state) = self.streams.get_mut(&stream) else {
             return false;
         };
@@ -592,7 +592,7 @@ impl GeneratedOperation {
 
     /// Whether this is a slow watcher (K5).
     #[must_use]
-    pub fn is_slow(&self) -> bool {
+    pub(crate) fn is_slow(&self) -> bool {
         let slowest = Duration::from_millis(SLOWEST_MILLIS);
         matches!(self.request, PlannedRequest::Watch { .. }) && self.pace.1 >= slowest
     }
@@ -600,7 +600,7 @@ impl GeneratedOperation {
 
 /// What a client begins.
 #[derive(Clone, Debug)]
-pub enum Started {
+pub(crate) enum Started {
     /// An operation at this node.
     Operation {
         /// The node's index.
@@ -628,7 +628,7 @@ pub enum Read {
 
 /// A hash of a response, for the trace.
 #[must_use]
-pub fn digest(result: &Result<Response, RequestError>) -> u64 {
+pub(crate) fn digest(result: &Result<Response, RequestError>) -> u64 {
     let text = match result {
         Ok(Response { header, body }) => match body {
             Body::Changed(event) => format!("{}:{}", header.applied, event.id),

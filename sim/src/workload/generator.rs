@@ -37,7 +37,7 @@ const VALUE_BYTES_MAX: usize = 30;
 
 impl PlannedRequest {
     /// Pads the written value, if any, to `bytes` beyond the threshold for large requests (K8).
-    pub fn pad_value(&mut self, bytes: usize) {
+    pub(crate) fn pad_value(&mut self, bytes: usize) {
         let Self::Write(command) = self else {
             return;
         };
@@ -56,7 +56,13 @@ impl PlannedRequest {
     /// - a request that acknowledges its own response;
     /// - a member publishing its attributes under the name `tag`;
     /// - a change to the initial `settings`.
-    pub fn vary(&mut self, memory: &Memory, tag: &str, settings: &Settings, draw: &mut Draw) {
+    pub(crate) fn vary(
+        &mut self,
+        memory: &Memory,
+        tag: &str,
+        settings: &Settings,
+        draw: &mut Draw,
+    ) {
         let at_root = draw.one_in(40);
         let command = match self {
             Self::Write(command) => Arc::make_mut(command),
@@ -155,7 +161,7 @@ impl PlannedRequest {
 
     /// Whether it writes a large value (K8).
     #[must_use]
-    pub fn is_large(&self) -> bool {
+    pub(crate) fn is_large(&self) -> bool {
         let Self::Write(command) = self else {
             return false;
         };
@@ -193,7 +199,7 @@ pub struct Memory {
 
 impl Memory {
     /// Remembers a key.
-    pub fn remember(&mut self, path: &Path, value: &Value, modified: V2Index) {
+    pub(crate) fn remember(&mut self, path: &Path, value: &Value, modified: V2Index) {
         self.seen.insert(path.clone(), (value.clone(), modified));
     }
 
@@ -242,7 +248,7 @@ fn edits(tag: &str, draw: &mut Draw) -> Vec<AuthEdit> {
 
 /// Generates the `sequence`-th operation of `client`.
 #[must_use]
-pub fn generate(
+pub(crate) fn generate(
     mix: &Mix,
     paths: &[Path],
     client: u64,

@@ -72,7 +72,7 @@ const STEPS_MAX: u64 = 20_000_000;
 
 /// The source of faults and operations.
 #[derive(Clone, Copy, Debug)]
-pub enum FaultSource<'a> {
+pub(crate) enum FaultSource<'a> {
     /// Random choice.
     Random,
     /// Random choice, recorded as a plan.
@@ -196,7 +196,7 @@ impl Simulation {
             disk_copies: DiskCopies::default(),
             clients: Clients::new(seed, &options, source.is_recorded()),
             observations: Observations::new(&options, checks_enabled),
-            checks: Checks::with_nodes(
+            checks: Checks::new(
                 checks_enabled,
                 bootstrap.configuration(),
                 ids,

@@ -415,12 +415,6 @@ impl<H: Clone, W> Admission<H, W> {
         self.used() <= self.level(6)
     }
 
-    /// Whether an account's connection has no request, not even one whose response is unsent.
-    #[must_use]
-    pub fn is_idle(&self, id: AccountId) -> bool {
-        self.connection(id).requests == 0
-    }
-
     /// Whether an account holds enough to be worth evicting.
     #[must_use]
     pub fn is_large(&self, id: AccountId) -> bool {

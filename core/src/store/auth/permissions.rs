@@ -66,14 +66,14 @@ pub struct NodeKinds {
 
 impl NodeKinds {
     /// Both kinds.
-    pub const ALL: Self = Self {
+    pub(crate) const ALL: Self = Self {
         key: true,
         directory: true,
     };
 
     /// Whether a node of this kind is allowed.
     #[must_use]
-    pub const fn allows(self, is_directory: bool) -> bool {
+    pub(crate) const fn allows(self, is_directory: bool) -> bool {
         if is_directory {
             self.directory
         } else {

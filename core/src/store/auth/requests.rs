@@ -83,7 +83,7 @@ impl NodeKinds {
     /// Makes a v2 write fail if another kind of node is at its path when it is applied. `None` if
     /// the write is never allowed.
     #[must_use]
-    pub fn restrict(self, operation: Operation) -> Option<Operation> {
+    pub(crate) fn restrict(self, operation: Operation) -> Option<Operation> {
         // If both kinds are allowed, or neither is, no guard is needed.
         if self.key == self.directory {
             return self.key.then_some(operation);
@@ -113,7 +113,7 @@ impl NodeKinds {
     /// Whether a write to `path` was refused because a forbidden kind of node is there. A guarded
     /// write then fails with `NotAKey` or `NotADirectory`, which stands for a lack of permission.
     #[must_use]
-    pub fn is_denial(self, refusal: &Refusal, path: &Path) -> bool {
+    pub(crate) fn is_denial(self, refusal: &Refusal, path: &Path) -> bool {
         !self.directory && matches!(refusal, Refusal::NotAKey(_))
             || !self.key && matches!(refusal, Refusal::NotADirectory(key) if key == path)
     }

@@ -71,9 +71,9 @@ pub enum RuleError {
 
 impl Rule {
     /// The most rules of a cluster. A request is compared with each.
-    pub const COUNT_MAX: usize = 128;
+    pub(crate) const COUNT_MAX: usize = 128;
     /// The longest prefix or user name.
-    pub const NAME_BYTES_MAX: usize = 512;
+    pub(crate) const NAME_BYTES_MAX: usize = 512;
 
     /// Its prefix, unless it is for a user.
     #[must_use]
@@ -117,7 +117,7 @@ impl Allowance {
 
     /// Whether it limits calls or bytes a second.
     #[must_use]
-    pub const fn has_rate(&self) -> bool {
+    pub(crate) const fn has_rate(&self) -> bool {
         self.calls_per_second.is_some() || self.bytes_per_second.is_some()
     }
 }

@@ -65,7 +65,7 @@ impl Outline {
 
     /// The lengths of the values that the event at `position` leaves out.
     #[must_use]
-    pub fn omitted_at(&self, position: usize) -> [u32; 2] {
+    pub(crate) fn omitted_at(&self, position: usize) -> [u32; 2] {
         self.omitted.get(position).copied().unwrap_or_default()
     }
 

@@ -222,7 +222,7 @@ impl Outcome {
 
     /// Like [`evaluate`](Self::evaluate), but a transaction stops with [`Error::ResultLost`] soon
     /// after `is_wanted` turns false.
-    pub fn evaluate_while(
+    pub(crate) fn evaluate_while(
         self,
         is_wanted: &dyn Fn() -> bool,
         load: impl FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,

@@ -75,7 +75,7 @@ pub fn is_initialized(path: &Path) -> bool {
 /// The token in the bootstrap record at `path`. Once there is one, the other initial members may
 /// have formed the cluster with this directory, even if it is not initialized itself.
 #[must_use]
-pub fn bootstrap_token(path: &Path) -> Option<String> {
+pub(crate) fn bootstrap_token(path: &Path) -> Option<String> {
     Some(bootstrap_state(path)?.record?.token)
 }
 

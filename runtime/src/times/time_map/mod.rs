@@ -138,7 +138,7 @@ impl TimeMap {
 
     /// The time of the entry with this stamp, if it is known.
     #[must_use]
-    pub fn time_of(&self, stamp: ClusterTime) -> Option<i64> {
+    pub(crate) fn time_of(&self, stamp: ClusterTime) -> Option<i64> {
         let stretch = self.0.get(self.0.partition_point(|it| it.end < stamp))?;
         (stretch.start <= stamp).then(|| stretch.time_of(stamp))
     }

@@ -30,7 +30,9 @@ use quorate_core::store::{
 };
 use quorate_core::wal::slice::SliceRecords;
 use quorate_core::wal::{FileError, Files, WalError, slice};
-pub use reader::{read, read_for, serve};
+#[cfg(test)]
+pub(crate) use reader::read_for;
+pub use reader::{read, serve};
 use serde::{Deserialize, Serialize};
 use tracing::{error, warn};
 

@@ -50,7 +50,7 @@ pub fn serve(files: &SliceFiles, request: HistoryRequest) -> HistoryResponse {
 
 /// Reads a slice with the values of `keys`, and the previous values of `previous`: see
 /// [`HistoryRequest::serve`].
-pub fn read_for(
+pub(crate) fn read_for(
     files: &SliceFiles,
     id: SliceId,
     keys: &[KeyRange],
@@ -258,7 +258,7 @@ impl SliceFiles {
     }
 
     /// Logs why a slice cannot be read, unless its loss was logged when it got its marker.
-    pub fn lost(&self, slice: SliceId, what: &str) -> HistoryLost {
+    pub(crate) fn lost(&self, slice: SliceId, what: &str) -> HistoryLost {
         if !is_marked(&self.directory, slice) {
             warn!(%slice, what, "cannot read a history slice; its revisions count as compacted");
         }

@@ -67,13 +67,13 @@ impl Object {
 
     /// Whether this is a full backup.
     #[must_use]
-    pub const fn is_full(&self) -> bool {
+    pub(crate) const fn is_full(&self) -> bool {
         self.after.is_none()
     }
 
     /// The index of its last entry.
     #[must_use]
-    pub const fn index(&self) -> u64 {
+    pub(crate) const fn index(&self) -> u64 {
         self.mark.position.index
     }
 

@@ -42,7 +42,7 @@ impl Archive {
     }
 
     /// Stores the encoded batches that lead from the entry at `after` to the state `mark`.
-    pub fn write_log(
+    pub(crate) fn write_log(
         &self,
         timeline: Timeline,
         after: u64,

@@ -46,5 +46,5 @@ pub use replay::{replay, replay_v3};
 pub use snapshot::Snapshot;
 pub use snapshot_file::{MoveStart, SnapshotFile};
 pub use v2_records::Import;
-pub use v3_store::{Storage, Totals, V3Summary};
+pub use v3_store::{Storage, Totals};
 pub use wal::Log;

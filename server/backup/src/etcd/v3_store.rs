@@ -73,23 +73,6 @@ pub struct Totals {
     pub bytes: u64,
 }
 
-/// The size of a v3 store.
-#[derive(Debug, Default)]
-pub struct V3Summary {
-    /// The number of keys that are not deleted.
-    pub keys: usize,
-}
-
-impl V3Summary {
-    /// Reads a database into memory. Returns `None` if it is unreadable or malformed.
-    pub fn read(mut file: impl Read + Seek) -> Option<Self> {
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).ok()?;
-        let keys = V3Store::load(io::Cursor::new(bytes)).ok()?.keys.len();
-        Some(Self { keys })
-    }
-}
-
 pub(super) struct Values(Box<dyn Storage>);
 
 impl Values {

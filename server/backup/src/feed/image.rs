@@ -30,7 +30,7 @@ pub fn encode(store: &mut Store) -> impl Iterator<Item = Vec<u8>> + '_ {
 }
 
 /// Copies an image, and fails unless it is complete.
-pub fn copy(mut input: impl Read, output: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn copy(mut input: impl Read, output: &mut dyn Write) -> io::Result<()> {
     while let Some((key, row)) = read_row(&mut input)? {
         write_row(output, &key, &row)?;
     }
@@ -38,7 +38,7 @@ pub fn copy(mut input: impl Read, output: &mut dyn Write) -> io::Result<()> {
 }
 
 /// Loads an image, which verifies its state hash.
-pub fn load(mut input: impl Read) -> io::Result<Store> {
+pub(crate) fn load(mut input: impl Read) -> io::Result<Store> {
     // `Store::load` takes plain rows, so a read error ends the iterator and is kept here. It takes
     // precedence over the error that the missing rows then cause.
     let mut result = Ok(());

@@ -36,7 +36,7 @@ impl Mark {
 
     /// The reverse of `to_string`.
     #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let [index, term, stamp, v2_index, revision, time_ms] = numbers(text)?;
         Some(Self {
             position: LogPosition::new(index, term, stamp),

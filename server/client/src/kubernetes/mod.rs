@@ -93,7 +93,7 @@ impl Kubernetes {
     }
 
     /// Returns the resulting object, or `None` if the resource does not exist.
-    pub async fn request(
+    pub(crate) async fn request(
         &self,
         method: Method,
         api: &str,

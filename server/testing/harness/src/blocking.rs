@@ -93,7 +93,7 @@ impl Client {
     ///
     /// # Errors
     /// The connection closes, or times out with `WouldBlock`. The call can then be repeated.
-    pub fn chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) fn chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         complete(self.0.try_chunk())
     }
 }

@@ -41,7 +41,7 @@ pub struct Member {
 
 impl Member {
     /// Prepares a member with free ports, and with its data and its log in `directory`.
-    pub fn new(program: &Path, name: &str, directory: &Path) -> io::Result<Self> {
+    pub(crate) fn new(program: &Path, name: &str, directory: &Path) -> io::Result<Self> {
         Ok(Self {
             name: name.to_owned(),
             program: program.to_owned(),

@@ -121,7 +121,7 @@ impl History {
     }
 
     /// Records that a member definitively refused `operation`.
-    pub fn on_refusal(&mut self, operation: u64) {
+    pub(crate) fn on_refusal(&mut self, operation: u64) {
         if let Some(record) = self.record_mut(operation) {
             record.refused += 1;
         }
@@ -165,7 +165,7 @@ impl History {
 
     /// The history as of `end`. Operations that returned later have unknown outcomes.
     #[must_use]
-    pub fn until(&self, end: Time) -> Self {
+    pub(crate) fn until(&self, end: Time) -> Self {
         let mut prefix = self.clone();
         // From fewer records, it could rule out evictions, and so reject a valid prefix.
         prefix.known_may_evict = Some(self.may_evict());
@@ -178,7 +178,7 @@ impl History {
 
     /// How often `command` may have taken effect, apart from the time that its response reports.
     #[must_use]
-    pub fn unacknowledged_effects(&self, record: &Record, command: &Command) -> usize {
+    pub(crate) fn unacknowledged_effects(&self, record: &Record, command: &Command) -> usize {
         let accepted = record.handed_in - record.refused;
         let answered = usize::from(record.answer.is_some());
         let effects = match command.client {

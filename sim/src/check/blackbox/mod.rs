@@ -61,7 +61,7 @@ pub struct PartitionCounts {
 
 impl PartitionCounts {
     /// Adds the counts of another run.
-    pub const fn add(&mut self, other: Self) {
+    pub(crate) const fn add(&mut self, other: Self) {
         self.partitions += other.partitions;
         self.undecided += other.undecided;
     }

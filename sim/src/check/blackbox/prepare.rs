@@ -35,7 +35,7 @@ pub struct Clocks {
 impl Clocks {
     /// Takes the leaders from the ledger. One that committed nothing cannot affect expiry.
     #[must_use]
-    pub fn new(grain: Duration, ledger: &Ledger) -> Self {
+    pub(crate) fn new(grain: Duration, ledger: &Ledger) -> Self {
         let mut leaders = Vec::new();
         let mut last = None;
         for entry in ledger.iter() {

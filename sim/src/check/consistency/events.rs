@@ -26,7 +26,7 @@ pub(in crate::check) const RULES: Rules = Rules {
 
 /// All events of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Events {
+pub(crate) struct Events {
     /// By v2 index: the first replica to produce the event, and the event.
     first: BTreeMap<u64, (usize, Arc<Event>)>,
 }
@@ -34,7 +34,7 @@ pub struct Events {
 impl Events {
     /// The event at `index`, as the first replica to apply it produced it.
     #[must_use]
-    pub fn get(&self, index: u64) -> Option<&Event> {
+    pub(crate) fn get(&self, index: u64) -> Option<&Event> {
         self.first.get(&index).map(|(_, event)| &**event)
     }
 
@@ -48,7 +48,7 @@ impl Events {
     /// - T10 if a key expired that was already removed with its directory.
     /// - T6 if a key expired although its TTL was refreshed.
     /// - E5 if the event differs from the model's in another way.
-    pub fn check_event(
+    pub(crate) fn check_event(
         &mut self,
         node_index: usize,
         index: u64,
@@ -105,7 +105,7 @@ impl Events {
     }
 
     /// E3: `node_index` has no event `after` its current v2 index, `v2_index`.
-    pub fn check_no_later_event(
+    pub(crate) fn check_no_later_event(
         node_index: usize,
         v2_index: u64,
         after: Option<&Arc<Event>>,
@@ -136,7 +136,7 @@ impl Events {
 }
 
 /// T10: an expired `directory` has no surviving descendant at `node_index`.
-pub fn check_subtree_removed(
+pub(crate) fn check_subtree_removed(
     node_index: usize,
     directory: &Path,
     survivor: Option<&Path>,

@@ -37,7 +37,7 @@ pub enum Invocation {
 
 /// All client operations of a run.
 #[derive(Clone, Debug, Default)]
-pub struct ClientHistory {
+pub(crate) struct ClientHistory {
     open: BTreeMap<u64, PendingOperation>,
     /// The highest index that a completed write or linearizable read has shown to a client.
     visible: Index,
@@ -69,7 +69,7 @@ struct Counts {
 
 impl ClientHistory {
     /// Records the invocation of `operation`.
-    pub fn on_invoke(&mut self, operation: u64, invocation: Invocation) {
+    pub(crate) fn on_invoke(&mut self, operation: u64, invocation: Invocation) {
         let open = PendingOperation {
             invocation,
             visible_at_start: self.visible,
@@ -78,7 +78,7 @@ impl ClientHistory {
     }
 
     /// Records a submission of `command` to a node, retries included, and returns its number.
-    pub fn on_submit(&mut self, command: &Command) -> u64 {
+    pub(crate) fn on_submit(&mut self, command: &Command) -> u64 {
         let key = command_key(command);
         self.counts.entry(key.clone()).or_default().submitted += 1;
         self.submissions.push(key);
@@ -86,7 +86,7 @@ impl ClientHistory {
     }
 
     /// Records a definitive refusal of `submission`, which must not have been applied (L5).
-    pub fn on_refusal(&mut self, submission: u64) -> Verdict {
+    pub(crate) fn on_refusal(&mut self, submission: u64) -> Verdict {
         let key = &self.submissions[to_usize(submission)];
         let command: Command = postcard::from_bytes(key).expect("an encoded command");
         let counts = self.counts.entry(key.clone()).or_default();
@@ -96,7 +96,7 @@ impl ClientHistory {
 
     /// L5: while its client still waits and no snapshot hides the result, `submission` gets an
     /// unknown outcome only if a forwarded copy committed after its request ID had expired.
-    pub fn check_unknown_outcome(&self, node_index: usize, submission: u64) -> Verdict {
+    pub(crate) fn check_unknown_outcome(&self, node_index: usize, submission: u64) -> Verdict {
         let key = &self.submissions[to_usize(submission)];
         let counts = self.counts[key];
         ensure(counts.expired > 0, "L5", &[node_index], || {
@@ -109,7 +109,7 @@ impl ClientHistory {
 
     /// Whether `submission` carried a client-assigned request ID.
     #[must_use]
-    pub fn has_request_id(&self, submission: u64) -> bool {
+    pub(crate) fn has_request_id(&self, submission: u64) -> bool {
         let command = postcard::from_bytes(&self.submissions[to_usize(submission)]);
         let command: Command = command.expect("an encoded command");
         command.client.is_some()
@@ -118,7 +118,7 @@ impl ClientHistory {
     /// Records an entry that committed after its request ID expired. That justifies an unknown
     /// outcome if a member forwarded the command, or if its ID is opaque, since a purge of history
     /// erases cached responses.
-    pub fn on_request_id_expired(&mut self, payload: &Payload) {
+    pub(crate) fn on_request_id_expired(&mut self, payload: &Payload) {
         let is_opaque = |it: &Command| matches!(it.client, Some(ClientRequest::Opaque(_)));
         if let Payload::Command(command) = payload
             && (as_submitted(command) != **command || is_opaque(command))
@@ -131,7 +131,7 @@ impl ClientHistory {
     /// Records a committed entry. `was_executed` is true if the store executed it, even with an
     /// error, and false for a duplicate. The command must be requested, not refused, and not
     /// applied too often (L5). A member-assigned request ID must not be applied twice (L4).
-    pub fn on_commit(&mut self, payload: &Payload, was_executed: bool) -> Verdict {
+    pub(crate) fn on_commit(&mut self, payload: &Payload, was_executed: bool) -> Verdict {
         let Payload::Command(command) = payload else {
             return Ok(());
         };
@@ -163,7 +163,7 @@ impl ClientHistory {
     /// - L6 if a local read does not match the ledger.
     /// - L7 for a wrong error.
     /// - R17 if a linearizable read is stale.
-    pub fn on_response(
+    pub(crate) fn on_response(
         &mut self,
         operation: u64,
         node_index: usize,
@@ -192,7 +192,7 @@ impl ClientHistory {
 
     /// Checks the response to an attempt that the client has abandoned, like
     /// [`on_response`](Self::on_response) but without real-time order.
-    pub fn on_abandoned_response(
+    pub(crate) fn on_abandoned_response(
         &mut self,
         operation: u64,
         node_index: usize,
@@ -268,13 +268,13 @@ impl ClientHistory {
     }
 
     /// Records that the client finished `operation`, with or without a response.
-    pub fn on_finish(&mut self, operation: u64) {
+    pub(crate) fn on_finish(&mut self, operation: u64) {
         self.open.remove(&operation);
     }
 
     /// The last entry whose effect was acknowledged.
     #[must_use]
-    pub const fn acknowledged(&self) -> Index {
+    pub(crate) const fn acknowledged(&self) -> Index {
         self.acknowledged
     }
 
@@ -421,7 +421,7 @@ fn check_read(
 
 /// Whether the result guarantees that the request did not and will not take effect.
 #[must_use]
-pub const fn is_refusal(result: &Result<Response, RequestError>) -> bool {
+pub(crate) const fn is_refusal(result: &Result<Response, RequestError>) -> bool {
     match result {
         Err(
             RequestError::NotLeader { .. }

@@ -28,7 +28,7 @@ pub(in crate::check) const RULES: Rules = Rules {
 
 /// A summary of a store's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreSummary {
+pub(crate) struct StoreSummary {
     /// The last entry applied.
     pub applied: LogId,
     /// Its state hash, which covers the keys, the order of TTLs, the clock, sessions and history.
@@ -44,7 +44,7 @@ pub struct StoreSummary {
 
 /// How a store reached its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// It applied entries.
     Log,
     /// It was just loaded from its own disk.
@@ -56,7 +56,7 @@ pub enum Origin {
 impl StoreSummary {
     /// Summarizes `store`.
     #[must_use]
-    pub fn of(store: &Store) -> Self {
+    pub(crate) fn of(store: &Store) -> Self {
         Self {
             applied: store.applied(),
             hash: if store.is_hash_comparable() {
@@ -73,7 +73,7 @@ impl StoreSummary {
 
 /// The history of a store at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct RetainedHistory {
+pub(crate) struct RetainedHistory {
     /// The oldest event that it serves.
     pub oldest: V2Index,
     /// Its v2 index.
@@ -89,7 +89,7 @@ pub struct RetainedHistory {
 impl RetainedHistory {
     /// The history of `store`.
     #[must_use]
-    pub fn of(store: &Store) -> Self {
+    pub(crate) fn of(store: &Store) -> Self {
         Self {
             oldest: store.oldest(),
             revision: store.revision(),
@@ -102,7 +102,7 @@ impl RetainedHistory {
     /// W6: history is evicted neither too early nor too late, given `limits` and the history
     /// `before`, which had the same limits. The count limit retains events from `oldest_by_count`
     /// on. Events after `previous_index` belong to the last entry and are always retained.
-    pub fn check_retention(
+    pub(crate) fn check_retention(
         &self,
         node_index: usize,
         before: &Self,
@@ -168,7 +168,7 @@ impl RetainedHistory {
 
 /// The first store state seen at each log index, with the node that had it.
 #[derive(Clone, Debug, Default)]
-pub struct States {
+pub(crate) struct States {
     first: BTreeMap<Index, (usize, StoreSummary)>,
 }
 
@@ -187,7 +187,7 @@ impl States {
 
     /// The store of `node_index` equals the others at the same index (E1; E4 after recovery, R15
     /// after a snapshot), and has the model's v2 index and clock (E5).
-    pub fn check_store(
+    pub(crate) fn check_store(
         &mut self,
         node_index: usize,
         summary: StoreSummary,
@@ -212,7 +212,7 @@ impl States {
     }
 
     /// R15: a snapshot that `node_index` received is the ledger's state at its index.
-    pub fn check_snapshot(
+    pub(crate) fn check_snapshot(
         &mut self,
         node_index: usize,
         summary: StoreSummary,
@@ -234,7 +234,7 @@ impl States {
 
     /// The `store` that `node_index` loaded from `rows` encodes to the same rows (E2), has the
     /// right history size (W6), and has no tombstones older than its history (B3).
-    pub fn check_round_trip(node_index: usize, store: &Store, rows: &Rows) -> Verdict {
+    pub(crate) fn check_round_trip(node_index: usize, store: &Store, rows: &Rows) -> Verdict {
         let encoded: Rows = store.encode().collect();
         ensure(encoded == *rows, "E2", &[node_index], || {
             let key = encoded
@@ -290,13 +290,13 @@ impl States {
     /// The operations from before `store` was loaded, which its statistics omit. `None` if the
     /// model is behind the store.
     #[must_use]
-    pub fn stats_offset(store: &Store, model: &Model) -> Option<OperationCounts> {
+    pub(crate) fn stats_offset(store: &Store, model: &Model) -> Option<OperationCounts> {
         let all = model.stats_at(store.applied().index)?;
         Some(all.minus(&OperationCounts::of(store.stats())))
     }
 
     /// E5: the subtree of `node_index` at `path` equals the model's at `applied`.
-    pub fn check_subtree(
+    pub(crate) fn check_subtree(
         node_index: usize,
         applied: Index,
         tree: Option<&Tree>,
@@ -317,7 +317,7 @@ impl States {
     }
 
     /// E5: `node_index` has as many cached responses as the model at `applied`.
-    pub fn check_response_count(
+    pub(crate) fn check_response_count(
         node_index: usize,
         applied: Index,
         responses: usize,
@@ -334,7 +334,7 @@ impl States {
 
     /// W6: the `oldest` event that `node_index` retains at `applied` is no later than the last
     /// entry's events, so that watchers can get those.
-    pub fn check_oldest_event(
+    pub(crate) fn check_oldest_event(
         node_index: usize,
         applied: Index,
         oldest: V2Index,
@@ -358,7 +358,7 @@ impl States {
     }
 
     /// E5: the member attributes at `node_index` equal the model's at `applied`.
-    pub fn check_members(
+    pub(crate) fn check_members(
         node_index: usize,
         applied: Index,
         members: &BTreeMap<NodeId, Arc<Member>>,
@@ -378,7 +378,12 @@ impl States {
     }
 
     /// E5: the users and roles at `node_index` equal the model's at `applied`.
-    pub fn check_auth(node_index: usize, applied: Index, auth: &Auth, model: &Model) -> Verdict {
+    pub(crate) fn check_auth(
+        node_index: usize,
+        applied: Index,
+        auth: &Auth,
+        model: &Model,
+    ) -> Verdict {
         let expected = model.users(applied);
         let users = auth.users().iter().map(|(name, user)| (name, &**user));
         let roles = auth.roles().iter().map(|(name, role)| (name, &**role));

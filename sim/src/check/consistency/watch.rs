@@ -28,7 +28,7 @@ pub(in crate::check) const RULES: Rules = Rules {
 
 /// A *stream* is a client's subscription, which may be resumed at another node (W5).
 #[derive(Clone, Debug, Default)]
-pub struct Streams {
+pub(crate) struct Streams {
     open: BTreeMap<u64, Stream>,
     watches: BTreeMap<WatchId, Watch>,
     crossed_snapshot: BTreeSet<WatchId>,
@@ -62,7 +62,7 @@ struct Watch {
 
 impl Streams {
     /// Records that a client opens or resumes `stream` as `watch` at `node_index`.
-    pub fn on_open(
+    pub(crate) fn on_open(
         &mut self,
         stream: u64,
         watch: WatchId,
@@ -90,7 +90,7 @@ impl Streams {
     }
 
     /// Grants `watch` credit for more `events`. Those after `v2_index` are live.
-    pub fn on_credit(&mut self, watch: WatchId, events: u32, v2_index: V2Index) {
+    pub(crate) fn on_credit(&mut self, watch: WatchId, events: u32, v2_index: V2Index) {
         if let Some(watch) = self.watches.get_mut(&watch) {
             watch.credit += u64::from(events);
             watch.replay_through = v2_index.0;
@@ -98,7 +98,7 @@ impl Streams {
     }
 
     /// Records how many `other_watches` were open at the member when `watch` was requested.
-    pub fn set_other_watches(&mut self, watch: WatchId, other_watches: usize) {
+    pub(crate) fn set_other_watches(&mut self, watch: WatchId, other_watches: usize) {
         if let Some(watch) = self.watches.get_mut(&watch) {
             watch.other_watches = other_watches;
         }
@@ -107,26 +107,26 @@ impl Streams {
     /// The node index of the member that serves `watch`, and how many other watches were open there
     /// when it was requested.
     #[must_use]
-    pub fn member_and_load(&self, watch: WatchId) -> Option<(usize, usize)> {
+    pub(crate) fn member_and_load(&self, watch: WatchId) -> Option<(usize, usize)> {
         let watch = self.watches.get(&watch)?;
         Some((watch.node_index, watch.other_watches))
     }
 
     /// Records the response headers of `watch`, which carry the v2 index at which it began.
-    pub fn on_started(&mut self, watch: WatchId, revision: V2Index) {
+    pub(crate) fn on_started(&mut self, watch: WatchId, revision: V2Index) {
         if let Some((_, stream)) = self.find(watch) {
             stream.next.get_or_insert(revision.0 + 1);
         }
     }
 
     /// Records that `node_index` installed a snapshot.
-    pub fn on_snapshot_installed(&mut self, node_index: usize) {
+    pub(crate) fn on_snapshot_installed(&mut self, node_index: usize) {
         self.crossed_snapshot.extend(self.watches_at(node_index));
     }
 
     /// Records a history read error (D10) at `node_index`. Its watches may then end with lost
     /// history, even after a snapshot.
-    pub fn on_history_unreadable(&mut self, node_index: usize) {
+    pub(crate) fn on_history_unreadable(&mut self, node_index: usize) {
         self.may_lose_history.extend(self.watches_at(node_index));
     }
 
@@ -144,7 +144,7 @@ impl Streams {
     /// - W10 instead of most of these if a snapshot was installed during the watch.
     /// - W11 if the watch had no credit.
     /// - W12 if a long poll does not get the first match.
-    pub fn on_event(
+    pub(crate) fn on_event(
         &mut self,
         watch: WatchId,
         event: &Event,
@@ -227,7 +227,12 @@ impl Streams {
     /// Checks a progress notification: the watch is open (W1), has had all matches below
     /// `progress`, and is not ahead of it (W13). Both become W10 if a snapshot was installed during
     /// the watch.
-    pub fn on_progress(&mut self, watch: WatchId, progress: V2Index, model: &Model) -> Verdict {
+    pub(crate) fn on_progress(
+        &mut self,
+        watch: WatchId,
+        progress: V2Index,
+        model: &Model,
+    ) -> Verdict {
         let verdict = self.check_progress(watch, progress, model);
         self.attribute_to_snapshot(watch, verdict)
     }
@@ -252,7 +257,7 @@ impl Streams {
     /// At `v2_index`, no live watch of `node_index` has missed an event (W3), and each replaying
     /// one with credit can make progress (V6). `is_live` says whether the member regards a watch as
     /// caught up, and `is_replaying` whether any replay is scheduled or waiting for the disk.
-    pub fn check_idle(
+    pub(crate) fn check_idle(
         &mut self,
         node_index: usize,
         v2_index: V2Index,
@@ -305,7 +310,7 @@ impl Streams {
     /// - W11 if it is cleared with the wrong resume index.
     /// - W10 instead if a snapshot was installed during the watch, and also if such a watch ends
     ///   with lost history.
-    pub fn on_end(
+    pub(crate) fn on_end(
         &mut self,
         watch: WatchId,
         reason: EndReason,
@@ -378,25 +383,20 @@ impl Streams {
     }
 
     /// Records that the watch's connection closed. Events already delivered are not lost.
-    pub fn on_disconnect(&mut self, watch: WatchId) {
+    pub(crate) fn on_disconnect(&mut self, watch: WatchId) {
         self.watches.remove(&watch);
     }
 
     /// Removes `stream`, which the client abandoned or must restart after it was cleared.
-    pub fn remove_stream(&mut self, stream: u64) {
+    pub(crate) fn remove_stream(&mut self, stream: u64) {
         self.open.remove(&stream);
         self.watches.retain(|_, state| state.stream != stream);
     }
 
-    /// Returns a watch that has undelivered events, and its member, if there is one.
-    #[must_use]
-    pub fn find_lagging(&self, model: &Model) -> Option<(WatchId, usize)> {
-        self.find_lagging_unless(model, |_| false)
-    }
-
-    /// Like [`Self::find_lagging`], but skips a watch that retries at the index where its stream
-    /// found history lost, if `may_fail_again` holds for its member.
-    pub(crate) fn find_lagging_unless(
+    /// Returns a watch that has undelivered events, and its member, if there is one. It skips a
+    /// watch that retries at the index where its stream found history lost, if `may_fail_again`
+    /// holds for its member.
+    pub(crate) fn find_lagging(
         &self,
         model: &Model,
         may_fail_again: impl Fn(usize) -> bool,
@@ -433,7 +433,7 @@ impl Streams {
 }
 
 /// V6: an idle `node_index` whose watches have `needed` slices is `reading` at least one.
-pub fn check_history_requested(node_index: usize, needed: usize, reading: usize) -> Verdict {
+pub(crate) fn check_history_requested(node_index: usize, needed: usize, reading: usize) -> Verdict {
     ensure(needed == 0 || reading > 0, "V6", &[node_index], || {
         format!(
             "watches of n{node_index} wait for {needed} slices of history, and none is being read"
@@ -443,7 +443,7 @@ pub fn check_history_requested(node_index: usize, needed: usize, reading: usize)
 
 /// W6: `node_index` ends `watch` at `resume` for a read error only if it retained that history,
 /// from `oldest` on. Evicted history must be reported as cleared.
-pub fn check_history_lost(
+pub(crate) fn check_history_lost(
     node_index: usize,
     watch: WatchId,
     resume: V2Index,
@@ -574,11 +574,11 @@ mod tests {
         let (model, mut streams) = (model(), streams(1));
         assert_eq!(id_of(&streams.deliver(3, Some(1))), "W1");
         for (index, previous) in [(1, None), (3, Some(1)), (4, Some(3))] {
-            assert_eq!(streams.find_lagging(&model), Some((WATCH, 0)));
+            assert_eq!(streams.find_lagging(&model, |_| false), Some((WATCH, 0)));
             assert_eq!(streams.deliver(index, previous), Ok(()));
             assert_eq!(id_of(&streams.deliver(index, previous)), "W1");
         }
-        assert_eq!(streams.find_lagging(&model), None);
+        assert_eq!(streams.find_lagging(&model, |_| false), None);
         streams.remove_stream(1);
         assert_eq!(id_of(&streams.deliver(4, Some(3))), "W1", "it is not open");
     }

@@ -1,25 +1,18 @@
-//! Checks that members reject corrupt messages (N13) and snapshots (D14), and unknown peers (P7).
+//! Checks that members reject corrupt messages (N13) and unknown peers (P7).
 
 use crate::check::raft::election::ObservedState;
 use crate::check::{Verdict, ensure};
 
 /// N13: the codec rejects a message from `from` to `to` with a flipped bit.
-pub fn check_corrupt_message(from: usize, to: usize, is_rejected: bool) -> Verdict {
+pub(crate) fn check_corrupt_message(from: usize, to: usize, is_rejected: bool) -> Verdict {
     ensure(is_rejected, "N13", &[from, to], || {
         format!("a flipped bit in a message from n{from} to n{to} went undetected")
     })
 }
 
-/// D14: a snapshot that `node_index` accepted as intact equals the one that was sent.
-pub fn check_snapshot(node_index: usize, equals_original: bool) -> Verdict {
-    ensure(equals_original, "D14", &[node_index], || {
-        format!("n{node_index} accepts a corrupt snapshot")
-    })
-}
-
 /// P7: the state of `node_index` is unchanged by a message from another cluster, or from or to a
 /// replaced disk.
-pub fn check_unknown_peer_ignored(
+pub(crate) fn check_unknown_peer_ignored(
     node_index: usize,
     before: &ObservedState,
     after: &ObservedState,
@@ -40,11 +33,9 @@ mod tests {
     use crate::check::testing::id_of;
 
     #[test]
-    fn n13_d14_corrupt_data_is_rejected() {
+    fn n13_a_corrupt_message_is_rejected() {
         assert_eq!(check_corrupt_message(0, 1, true), Ok(()));
         assert_eq!(id_of(&check_corrupt_message(0, 1, false)), "N13");
-        assert_eq!(check_snapshot(0, true), Ok(()));
-        assert_eq!(id_of(&check_snapshot(0, false)), "D14");
     }
 
     #[test]

@@ -50,7 +50,7 @@ pub(in crate::check) struct ExpiryEntry {
 /// Between two consecutive ledger entries, cluster time neither decreases nor runs faster than true
 /// time (T9). It does not advance during `outages`, in which no member ran, since that would
 /// shorten the remaining TTLs (T5). The tolerance is the `resolution` of the coarsest clock.
-pub fn check_timestamps(
+pub(crate) fn check_timestamps(
     before: Option<&Committed>,
     entry: &Committed,
     resolution: Duration,
@@ -83,7 +83,7 @@ pub fn check_timestamps(
 
 /// T9: after a snapshot has replaced its log, `node_index` resumes cluster time (`clock`) from the
 /// stamp of its new `last` entry. As leader it would otherwise build on the discarded log.
-pub fn check_resumed_clock(
+pub(crate) fn check_resumed_clock(
     node_index: usize,
     clock: ClusterTime,
     last: Option<ClusterTime>,
@@ -96,7 +96,11 @@ pub fn check_resumed_clock(
 
 /// T2: cluster time advances enough between two consecutive entries of one leader, while no clock
 /// was suspended. Otherwise expiry would be delayed.
-pub fn check_clock_rate(before: &Committed, entry: &Committed, resolution: Duration) -> Verdict {
+pub(crate) fn check_clock_rate(
+    before: &Committed,
+    entry: &Committed,
+    resolution: Duration,
+) -> Verdict {
     let advanced = entry.stamp.since(before.stamp);
     let elapsed = entry.stamped.since(before.stamped);
     // Both timestamps were rounded down, and the drift bound can be computed in several ways.
@@ -110,7 +114,7 @@ pub fn check_clock_rate(before: &Committed, entry: &Committed, resolution: Durat
 
 /// The periods in which no member was running.
 #[derive(Clone, Debug)]
-pub struct Outages {
+pub(crate) struct Outages {
     is_running: Vec<bool>,
     ended: Vec<(Time, Time)>,
     since: Time,
@@ -119,7 +123,7 @@ pub struct Outages {
 impl Outages {
     /// Creates a record in which none of the `node_count` members has started.
     #[must_use]
-    pub fn new(node_count: usize) -> Self {
+    pub(crate) fn new(node_count: usize) -> Self {
         Self {
             is_running: vec![false; node_count],
             ended: Vec::new(),
@@ -128,7 +132,7 @@ impl Outages {
     }
 
     /// Records that `node_index` has started.
-    pub fn on_start(&mut self, now: Time, node_index: usize) {
+    pub(crate) fn on_start(&mut self, now: Time, node_index: usize) {
         if !self.is_running.contains(&true) {
             self.ended.push((self.since, now));
         }
@@ -136,7 +140,7 @@ impl Outages {
     }
 
     /// Records that `node_index` has stopped.
-    pub fn on_stop(&mut self, now: Time, node_index: usize) {
+    pub(crate) fn on_stop(&mut self, now: Time, node_index: usize) {
         let was_up = std::mem::replace(&mut self.is_running[node_index], false);
         if was_up && !self.is_running.contains(&true) {
             self.since = now;
@@ -145,7 +149,7 @@ impl Outages {
 
     /// The total outage time between `from` and `to`. A member must be running at `to`.
     #[must_use]
-    pub fn duration_within(&self, from: Time, to: Time) -> Duration {
+    pub(crate) fn duration_within(&self, from: Time, to: Time) -> Duration {
         let recent = self.ended.iter().rev().take_while(|(_, end)| *end > from);
         recent
             .map(|&(begin, end)| end.min(to).since(begin.max(from)))
@@ -154,7 +158,7 @@ impl Outages {
 }
 
 /// T5: the deadlines in a `tree` that `node_index` just loaded from disk equal the model's.
-pub fn check_deadlines_kept(node_index: usize, tree: &Tree, found: &Found) -> Verdict {
+pub(crate) fn check_deadlines_kept(node_index: usize, tree: &Tree, found: &Found) -> Verdict {
     let (node, expected) = (&tree.node, &found.node);
     // Compare only the deadline of the same version of the node. E5 reports other differences.
     let is_same = tree.path == found.path && node.modified.index().0 == expected.modified;
@@ -174,7 +178,7 @@ pub fn check_deadlines_kept(node_index: usize, tree: &Tree, found: &Found) -> Ve
 
 /// T5: a new leader's first entry, which follows one stamped `last`, restarts only TTLs granted
 /// within `window` before `last`, because the previous leader may not have committed those.
-pub fn check_renewal(
+pub(crate) fn check_renewal(
     last: ClusterTime,
     before: &BTreeMap<Path, Lease>,
     after: &BTreeMap<Path, Lease>,
@@ -210,7 +214,7 @@ pub fn check_renewal(
 ///
 /// # Errors
 /// Fails with T1 if the key expired early in true time.
-pub fn check_not_early(
+pub(crate) fn check_not_early(
     path: &Path,
     lease: Lease,
     ledger: &Ledger,
@@ -274,18 +278,18 @@ fn committing_entry<'a>(
 
 /// Which members responded to each committed write, and when.
 #[derive(Clone, Debug, Default)]
-pub struct ResponseTimes(BTreeMap<Index, Vec<(usize, Time)>>);
+pub(crate) struct ResponseTimes(BTreeMap<Index, Vec<(usize, Time)>>);
 
 impl ResponseTimes {
     /// Records that `node_index` responded to the write at `index`.
-    pub fn on_response(&mut self, now: Time, node_index: usize, index: Index) {
+    pub(crate) fn on_response(&mut self, now: Time, node_index: usize, index: Index) {
         self.0.entry(index).or_default().push((node_index, now));
     }
 
     /// When a member other than `leader` last responded to the write at `index`. Returns `None` if
     /// the leader responded itself.
     #[must_use]
-    pub fn last_at_follower(&self, index: Index, leader: usize) -> Option<Time> {
+    pub(crate) fn last_at_follower(&self, index: Index, leader: usize) -> Option<Time> {
         let responses = self.0.get(&index)?;
         let has_leader = responses.iter().any(|&(node, _)| node == leader);
         let last = responses.iter().map(|&(_, at)| at).max();
@@ -295,7 +299,7 @@ impl ResponseTimes {
 
 /// The start of a period in which a majority has been healthy.
 #[derive(Clone, Copy, Debug)]
-pub struct HealthyPeriod {
+pub(crate) struct HealthyPeriod {
     /// The true time at the start.
     pub since: Time,
     /// The cluster time at the start.
@@ -306,7 +310,7 @@ pub struct HealthyPeriod {
 
 /// B6: one leader's expiries that are due within `interval` share an entry. `last` holds the
 /// previous expiry entry's ID and stamp, and whether it reached its limit and may have left keys.
-pub fn check_expiry_batching(
+pub(crate) fn check_expiry_batching(
     last: (LogId, ClusterTime, bool),
     (id, stamp): (LogId, ClusterTime),
     interval: Duration,
@@ -319,7 +323,7 @@ pub fn check_expiry_batching(
 }
 
 /// T2: no key or lease is overdue at `now`, while a majority has been healthy.
-pub fn check_not_overdue(model: &Model, now: Time, healthy: HealthyPeriod) -> Verdict {
+pub(crate) fn check_not_overdue(model: &Model, now: Time, healthy: HealthyPeriod) -> Verdict {
     for (path, lease) in model.timers() {
         let remaining = lease.deadline.since(healthy.clock);
         let expires_by = healthy.since + longest_true_time(remaining) + healthy.slack;
@@ -335,7 +339,7 @@ pub fn check_not_overdue(model: &Model, now: Time, healthy: HealthyPeriod) -> Ve
 
 /// T4: although the leader is killed every two election timeouts, no key or lease lives longer than
 /// three times its TTL or `ttl_min`, whichever is longer.
-pub fn check_expiry_under_churn(
+pub(crate) fn check_expiry_under_churn(
     model: &Model,
     ledger: &Ledger,
     now: Time,
@@ -378,7 +382,7 @@ pub(crate) fn check_abandoned_expires(
 
 /// T5: while TTLs exist, the ledger's `last` entry is no older than `limit`. After a restart,
 /// cluster time resumes from that entry, so the time since would be lost.
-pub fn check_time_recorded(
+pub(crate) fn check_time_recorded(
     majority: &[usize],
     last: &Committed,
     now: Time,

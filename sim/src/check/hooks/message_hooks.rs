@@ -22,7 +22,7 @@ use crate::marks::Mark;
 impl Checks {
     /// Records a peer message before the replica handles it.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the rest are not needed")]
-    pub fn on_receive(
+    pub(crate) fn on_receive(
         &mut self,
         now: Time,
         node_index: usize,
@@ -76,7 +76,7 @@ impl Checks {
     /// must be ignored, the state that must not change. A timer due `now` may change that state, so
     /// none is returned then.
     #[must_use]
-    pub fn capture_before_message(
+    pub(crate) fn capture_before_message(
         &self,
         now: Instant,
         replica: &Replica,
@@ -117,7 +117,7 @@ impl Checks {
     /// After a message, the replica has adopted a later term (R3), and an ignored message has had
     /// no effect (R16). Takes the result of
     /// [`capture_before_message`](Self::capture_before_message).
-    pub fn check_after_message(
+    pub(crate) fn check_after_message(
         &self,
         node_index: usize,
         (message_term, before): (Term, Option<ObservedState>),
@@ -135,13 +135,13 @@ impl Checks {
 
     /// Captures the state that an ignored message must not change, or `None` if a timer is due.
     #[must_use]
-    pub fn capture_state(&self, now: Instant, replica: &Replica) -> Option<ObservedState> {
+    pub(crate) fn capture_state(&self, now: Instant, replica: &Replica) -> Option<ObservedState> {
         let is_due = replica.deadline().is_some_and(|due| due <= now);
         (self.enabled && !is_due).then(|| observed_state(replica))
     }
 
     /// P7: a message from an unknown peer has not changed the replica's state.
-    pub fn check_unknown_peer_ignored(
+    pub(crate) fn check_unknown_peer_ignored(
         &self,
         node_index: usize,
         before: Option<ObservedState>,
@@ -153,7 +153,7 @@ impl Checks {
     }
 
     /// B5: an encoded message is no larger than its accounted size.
-    pub fn check_message_size(
+    pub(crate) fn check_message_size(
         &self,
         node_index: usize,
         body: &MessageBody,
@@ -166,7 +166,7 @@ impl Checks {
     }
 
     /// Checks a message that a node sends.
-    pub fn on_send(
+    pub(crate) fn on_send(
         &mut self,
         now: Time,
         node_index: usize,
@@ -190,7 +190,7 @@ impl Checks {
     }
 
     /// Calls [`crate::check::Durability::check_transfer`] (M8).
-    pub fn check_transfer(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
+    pub(crate) fn check_transfer(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
@@ -198,7 +198,7 @@ impl Checks {
     }
 
     /// Checks a node's response. For a read, `pending_reads` counts the others pending there.
-    pub fn on_response(
+    pub(crate) fn on_response(
         &mut self,
         now: Time,
         node_index: usize,
@@ -246,7 +246,7 @@ impl Checks {
     }
 
     /// Checks the response to an attempt that the client has abandoned.
-    pub fn on_abandoned_response(
+    pub(crate) fn on_abandoned_response(
         &mut self,
         operation: u64,
         node_index: usize,
@@ -262,7 +262,7 @@ impl Checks {
     }
 
     /// Checks an event delivered to `watch`.
-    pub fn on_watch_event(&mut self, watch: WatchId, event: &Event) -> Verdict {
+    pub(crate) fn on_watch_event(&mut self, watch: WatchId, event: &Event) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
@@ -274,7 +274,7 @@ impl Checks {
     }
 
     /// Checks a progress notification, which says that all matches below `next` were delivered.
-    pub fn on_watch_progress(&mut self, watch: WatchId, next: V2Index) -> Verdict {
+    pub(crate) fn on_watch_progress(&mut self, watch: WatchId, next: V2Index) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
@@ -282,7 +282,12 @@ impl Checks {
     }
 
     /// Checks the end of `watch`.
-    pub fn on_watch_end(&mut self, watch: WatchId, reason: EndReason, resume: V2Index) -> Verdict {
+    pub(crate) fn on_watch_end(
+        &mut self,
+        watch: WatchId,
+        reason: EndReason,
+        resume: V2Index,
+    ) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
@@ -298,7 +303,7 @@ impl Checks {
     }
 
     /// Checks that no live watch of an idle node has missed an event (W3), and none is stuck (V6).
-    pub fn check_idle_watches(
+    pub(crate) fn check_idle_watches(
         &mut self,
         node_index: usize,
         replica: &Replica,
@@ -319,7 +324,7 @@ impl Checks {
 
     /// The traffic counters of the healthy `majority` at the start of an idle period.
     #[must_use]
-    pub fn idle_baseline(&self, now: Time, majority: &[usize]) -> IdleBaseline {
+    pub(crate) fn idle_baseline(&self, now: Time, majority: &[usize]) -> IdleBaseline {
         IdleBaseline {
             since: now,
             messages: self.messages_sent_by(majority),
@@ -328,7 +333,7 @@ impl Checks {
     }
 
     /// B6: `majority` has not sent too many messages in the idle period that began at `before`.
-    pub fn check_idle_traffic(
+    pub(crate) fn check_idle_traffic(
         &self,
         now: Time,
         majority: &[usize],

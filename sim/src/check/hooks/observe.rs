@@ -19,7 +19,7 @@ const AUDIT_INTERVAL: u64 = 64;
 
 impl Checks {
     /// Checks what changed on a node in its last step.
-    pub fn observe(&mut self, now: Time, node_index: usize, replica: &Replica) -> Verdict {
+    pub(crate) fn observe(&mut self, now: Time, node_index: usize, replica: &Replica) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
@@ -51,7 +51,7 @@ impl Checks {
     }
 
     /// Checks a node that has become idle.
-    pub fn on_idle(
+    pub(crate) fn on_idle(
         &mut self,
         now: Time,
         node_index: usize,
@@ -95,7 +95,7 @@ impl Checks {
         // entry of the current term (Raft §5.4.2).
         let term = raft.leader().map(|_| raft.hard_state().term);
         self.durability
-            .check_commit_with(node_index, last, term, &is_quorum)?;
+            .check_commit(node_index, last, term, &is_quorum)?;
         let is_follower = term.is_some() && !raft.is_leader();
         (self.model.marks).add_if(is_follower, Mark::FollowerCommitted);
         for index in (previously_committed.0 + 1..=last.index.0).map(Index) {

@@ -8,14 +8,14 @@ use quorate_core::{Index, LogId, Write};
 use crate::check::consistency::state::{States, StoreSummary};
 use crate::check::limits::maintenance;
 use crate::check::limits::space::{self, WalUsage};
-use crate::check::raft::durability::{Image, check_power_loss_with};
+use crate::check::raft::durability::{Image, check_power_loss};
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::Time;
 use crate::env::tables::Rows;
 
 impl Checks {
     /// Records the size of the WAL that recovery found at `node_index`.
-    pub fn on_wal_recovered(&mut self, node_index: usize, bytes: u64) {
+    pub(crate) fn on_wal_recovered(&mut self, node_index: usize, bytes: u64) {
         let machine = &mut self.machines[node_index];
         machine.wal_usage =
             WalUsage::recovered(machine.highest_written, bytes, machine.largest_write);
@@ -23,7 +23,7 @@ impl Checks {
     }
 
     /// R14: a WAL write that `node_index` submits truncates the log only for a conflict.
-    pub fn on_write_submitted(&mut self, node_index: usize, write: &Write) -> Verdict {
+    pub(crate) fn on_write_submitted(&mut self, node_index: usize, write: &Write) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
@@ -46,7 +46,7 @@ impl Checks {
     }
 
     /// Records that `writes` became durable at `node_index`.
-    pub fn on_writes_durable(&mut self, node_index: usize, writes: &[Write]) {
+    pub(crate) fn on_writes_durable(&mut self, node_index: usize, writes: &[Write]) {
         for write in writes {
             self.durability.image_mut(node_index).on_synced(write);
             self.records[node_index].maintenance.on_write_durable(write);
@@ -59,13 +59,13 @@ impl Checks {
     }
 
     /// Records a request by `node_index` to trim its WAL below `below`.
-    pub fn on_trim_requested(&mut self, node_index: usize, below: Index) {
+    pub(crate) fn on_trim_requested(&mut self, node_index: usize, below: Index) {
         self.machines[node_index].pending_trims.push(below);
     }
 
     /// Records that the WAL handled the oldest `count` trim requests. A full disk may have
     /// prevented the trimming.
-    pub fn on_trimmed(&mut self, node_index: usize, count: usize, is_full: bool) {
+    pub(crate) fn on_trimmed(&mut self, node_index: usize, count: usize, is_full: bool) {
         let machine = &mut self.machines[node_index];
         let count = count.min(machine.pending_trims.len());
         for below in machine.pending_trims.drain(..count) {
@@ -74,7 +74,7 @@ impl Checks {
     }
 
     /// B2: a WAL of `bytes` on disk, in segments of `segment` bytes, is within its size bound.
-    pub fn check_wal_size(&self, node_index: usize, bytes: u64, segment: u64) -> Verdict {
+    pub(crate) fn check_wal_size(&self, node_index: usize, bytes: u64, segment: u64) -> Verdict {
         // A log that has been moved away is trimmed only once it is back.
         if !self.enabled || self.records[node_index].has_lost_directory {
             return Ok(());
@@ -86,7 +86,7 @@ impl Checks {
 
     /// B3: the `files` of an idle node are within their bound. `log` holds the WAL's size and its
     /// allowance for recycled segments, and `listed` the history slices that are still referenced.
-    pub fn check_files(
+    pub(crate) fn check_files(
         &self,
         node_index: usize,
         files: &[(u64, String)],
@@ -101,7 +101,7 @@ impl Checks {
 
     /// A checkpoint follows the rules for checkpoints and slices (B3, W6), and does not start while
     /// a snapshot is being installed (E4).
-    pub fn on_checkpoint_start(
+    pub(crate) fn on_checkpoint_start(
         &mut self,
         now: Time,
         node_index: usize,
@@ -129,14 +129,14 @@ impl Checks {
     }
 
     /// Records that a received snapshot durably replaced the tables, before the WAL records it.
-    pub fn on_snapshot_installed(&mut self, node_index: usize, last: LogId) {
+    pub(crate) fn on_snapshot_installed(&mut self, node_index: usize, last: LogId) {
         self.durability
             .image_mut(node_index)
             .on_snapshot_installed(last);
     }
 
     /// A received snapshot, once verified and loaded, matches the ledger (R15) and its rows (E2).
-    pub fn on_snapshot_received(
+    pub(crate) fn on_snapshot_received(
         &mut self,
         node_index: usize,
         store: &Store,
@@ -174,13 +174,13 @@ impl Checks {
     }
 
     /// R11: the images recovered after a simulated power cut cannot lose an acknowledged write.
-    pub fn check_power_loss(&self, recovered: &[Image]) -> Verdict {
+    pub(crate) fn check_power_loss(&self, recovered: &[Image]) -> Verdict {
         let acknowledged = self.ledger.get(self.witness.acknowledged());
         let is_electable = |image: &Image, voters: &[usize]| {
             let term_at = |index| image.term_at(index);
             let (_, configuration) = self.configuration_of(image.start.index, &term_at);
             self.is_quorum(configuration, voters)
         };
-        check_power_loss_with(recovered, acknowledged.map(|entry| entry.id), is_electable)
+        check_power_loss(recovered, acknowledged.map(|entry| entry.id), is_electable)
     }
 }

@@ -36,7 +36,7 @@ const SLACK: Duration = Duration::from_secs(2);
 
 /// The checkpoints and WAL seals that a member still has to write.
 #[derive(Clone, Debug, Default)]
-pub struct Maintenance {
+pub(crate) struct Maintenance {
     /// Applied entries that no checkpoint covers yet.
     unsaved: Option<Unsaved>,
     saving: Option<Unsaved>,
@@ -60,7 +60,7 @@ struct Unsaved {
 impl Maintenance {
     /// The state after a restart that recovered `hard_state`.
     #[must_use]
-    pub fn after_restart(&self, hard_state: HardState) -> Self {
+    pub(crate) fn after_restart(&self, hard_state: HardState) -> Self {
         Self {
             hard_state,
             is_unsealed: self.is_unsealed && self.hard_state == hard_state,
@@ -69,7 +69,7 @@ impl Maintenance {
     }
 
     /// Records an applied entry of size `bytes`.
-    pub fn on_apply(&mut self, now: Time, bytes: usize) {
+    pub(crate) fn on_apply(&mut self, now: Time, bytes: usize) {
         let unsaved = self.unsaved.get_or_insert(Unsaved {
             bytes: 0,
             since: now,
@@ -78,13 +78,13 @@ impl Maintenance {
     }
 
     /// Records that a snapshot replaced all applied state.
-    pub const fn on_snapshot_installed(&mut self) {
+    pub(crate) const fn on_snapshot_installed(&mut self) {
         self.unsaved = None;
     }
 
     /// Records that `node_index` starts a checkpoint. It must not repeatedly start one that is
     /// nearly empty or right after a failure (B3).
-    pub fn on_checkpoint_start(
+    pub(crate) fn on_checkpoint_start(
         &mut self,
         node_index: usize,
         now: Time,
@@ -124,13 +124,13 @@ impl Maintenance {
     }
 
     /// Records that the checkpoint is durable.
-    pub const fn on_checkpoint_durable(&mut self) {
+    pub(crate) const fn on_checkpoint_durable(&mut self) {
         self.failures = 0;
         self.saving = None;
     }
 
     /// Records that the checkpoint failed.
-    pub fn on_checkpoint_failed(&mut self, now: Time) {
+    pub(crate) fn on_checkpoint_failed(&mut self, now: Time) {
         self.failed_at = Some(now);
         self.failures += 1;
         if let Some(attempted) = self.saving.take() {
@@ -143,17 +143,17 @@ impl Maintenance {
     }
 
     /// Records the start of a graceful shutdown.
-    pub const fn on_shutdown(&mut self) {
+    pub(crate) const fn on_shutdown(&mut self) {
         self.is_stopping = true;
     }
 
     /// Records that a WAL write was submitted. No seal is due while a write is in flight.
-    pub const fn on_write_submitted(&mut self) {
+    pub(crate) const fn on_write_submitted(&mut self) {
         (self.is_unsealed, self.idle_since) = (false, None);
     }
 
     /// Records that `write` is durable.
-    pub fn on_write_durable(&mut self, write: &Write) {
+    pub(crate) fn on_write_durable(&mut self, write: &Write) {
         let before = std::mem::replace(&mut self.hard_state, write.hard_state);
         let is_seal =
             write.entries.is_empty() && write.install.is_none() && before == write.hard_state;
@@ -162,7 +162,7 @@ impl Maintenance {
 
     /// An idle `node_index` has no overdue checkpoint (B2), and seals its WAL (D9). Time before
     /// `suspended_until` does not count, and `is_blocked` says that checkpoints cannot run now.
-    pub fn check_idle(
+    pub(crate) fn check_idle(
         &mut self,
         node_index: usize,
         now: Time,
@@ -207,7 +207,7 @@ impl Maintenance {
 }
 
 /// W6: a slice that `node_index` has closed has correct metadata, on which eviction relies.
-pub fn check_closed_slice(node_index: usize, closed: &ClosedSlice) -> Verdict {
+pub(crate) fn check_closed_slice(node_index: usize, closed: &ClosedSlice) -> Verdict {
     ensure(has_correct_metadata(closed), "W6", &[node_index], || {
         format!("n{node_index} closed a slice whose metadata is wrong: {closed:?}")
     })

@@ -26,7 +26,7 @@ const WRITE_BYTES: usize = 16 << 10;
 
 /// Checks the limits on pending writes, uncommitted bytes and held messages (B1), and on reads and
 /// watches (B4). `inherited_bytes` were uncommitted when the member became leader.
-pub fn check_limits(
+pub(crate) fn check_limits(
     node_index: usize,
     queues: Queues,
     (inherited_bytes, last_entry_bytes): (usize, usize),
@@ -72,7 +72,7 @@ pub fn check_limits(
 }
 
 /// Checks the `writes` (B1) and `reads` (B4) pending at `node_index`, as clients count them.
-pub fn check_pending_requests(
+pub(crate) fn check_pending_requests(
     node_index: usize,
     (writes, reads): (usize, usize),
     config: &Config,
@@ -93,7 +93,7 @@ pub fn check_pending_requests(
 
 /// B1: a new write, which takes the forward queue from `before` to `after` bytes, does not grow it
 /// beyond `limit`, unless it was empty.
-pub fn check_forward_queue(
+pub(crate) fn check_forward_queue(
     node_index: usize,
     before: usize,
     after: usize,
@@ -110,7 +110,7 @@ pub fn check_forward_queue(
 /// Whether a member with these `queues` may refuse a write of size `bytes` as busy. A write that is
 /// alone in a queue is never too large for it.
 #[must_use]
-pub fn may_refuse(queues: &Queues, bytes: usize, config: &Config) -> bool {
+pub(crate) fn may_refuse(queues: &Queues, bytes: usize, config: &Config) -> bool {
     let is_over = |others: usize| others > 0 && others + bytes > config.uncommitted_bytes_max;
     // A member may set aside a quarter of its queue, so it may refuse at three quarters.
     queues.writes >= config.proposals_max - config.proposals_max / 4
@@ -119,7 +119,7 @@ pub fn may_refuse(queues: &Queues, bytes: usize, config: &Config) -> bool {
 }
 
 /// B1: `node_index` refuses a write as busy only if that is necessary.
-pub fn check_busy_write(node_index: usize, had_capacity: bool) -> Verdict {
+pub(crate) fn check_busy_write(node_index: usize, had_capacity: bool) -> Verdict {
     ensure(!had_capacity, "B1", &[node_index], || {
         format!("n{node_index} rejects a write as busy although it has capacity")
     })
@@ -127,7 +127,7 @@ pub fn check_busy_write(node_index: usize, had_capacity: bool) -> Verdict {
 
 /// D12: a leader that knows that its disk is full appends no write that adds data, other than a
 /// member publishing its client URLs, or a TTL refresh.
-pub fn check_full_disk_append(node_index: usize, entry: &Entry) -> Verdict {
+pub(crate) fn check_full_disk_append(node_index: usize, entry: &Entry) -> Verdict {
     let Payload::Command(command) = &entry.payload else {
         return Ok(());
     };
@@ -138,7 +138,7 @@ pub fn check_full_disk_append(node_index: usize, entry: &Entry) -> Verdict {
 
 /// B4: a read or watch is refused as busy only if the `open` others have reached the limit, less
 /// the slots that may be reserved.
-pub fn check_busy_refusal(
+pub(crate) fn check_busy_refusal(
     node_index: usize,
     description: &str,
     open: usize,
@@ -150,7 +150,7 @@ pub fn check_busy_refusal(
 }
 
 /// B4: an idle `node_index` leaks no closed watches.
-pub fn check_no_leaked_watches(node_index: usize, queues: &Queues) -> Verdict {
+pub(crate) fn check_no_leaked_watches(node_index: usize, queues: &Queues) -> Verdict {
     let Queues {
         watches,
         unanswered,
@@ -164,7 +164,7 @@ pub fn check_no_leaked_watches(node_index: usize, queues: &Queues) -> Verdict {
 }
 
 /// B4: after a checkpoint, `node_index` holds at most `limit` bytes of persisted history in memory.
-pub fn check_history_cache(node_index: usize, cached_bytes: u64, limit: u64) -> Verdict {
+pub(crate) fn check_history_cache(node_index: usize, cached_bytes: u64, limit: u64) -> Verdict {
     ensure(cached_bytes <= limit, "B4", &[node_index], || {
         format!(
             "n{node_index} caches {cached_bytes} bytes of persisted history; the limit is {limit}"
@@ -173,7 +173,7 @@ pub fn check_history_cache(node_index: usize, cached_bytes: u64, limit: u64) -> 
 }
 
 /// B4: `node_index` reads at most `limit` history slices at once.
-pub fn check_slice_reads(node_index: usize, reading: usize, limit: usize) -> Verdict {
+pub(crate) fn check_slice_reads(node_index: usize, reading: usize, limit: usize) -> Verdict {
     ensure(reading <= limit, "B4", &[node_index], || {
         format!("n{node_index} reads {reading} history slices at once; the limit is {limit}")
     })
@@ -181,7 +181,7 @@ pub fn check_slice_reads(node_index: usize, reading: usize, limit: usize) -> Ver
 
 /// B4: the response cache is within its limit at index `applied`. The limit was set at
 /// `configured`, and each later entry evicts a bounded number of excess responses.
-pub fn check_response_cache(
+pub(crate) fn check_response_cache(
     node_index: usize,
     cached: usize,
     configured: Index,

@@ -30,7 +30,7 @@ const PAGE_BYTES: u64 = 4 << 10;
 
 /// B2: a trimmed log of `bytes` that starts after `start` retains at most `limit` for peers. The
 /// member itself needs only the entries from `needed_from` on.
-pub fn check_log_retention(
+pub(crate) fn check_log_retention(
     node_index: usize,
     start: Index,
     needed_from: Index,
@@ -49,7 +49,7 @@ pub fn check_log_retention(
 
 /// B2: a trim removes `trimmed` bytes that a peer may still need, and leaves `bytes`, only if the
 /// log was larger than `retention_min`.
-pub fn check_trim(
+pub(crate) fn check_trim(
     node_index: usize,
     trimmed: usize,
     bytes: usize,
@@ -65,14 +65,14 @@ pub fn check_trim(
 
 /// B2: the leader of a converged cluster is `sending` no snapshot, for which it would keep its
 /// extended log retention forever.
-pub fn check_no_snapshot_transfers(node_index: usize, sending: usize) -> Verdict {
+pub(crate) fn check_no_snapshot_transfers(node_index: usize, sending: usize) -> Verdict {
     ensure(sending == 0, "B2", &[node_index], || {
         format!("n{node_index} still retains log for {sending} finished snapshot transfers")
     })
 }
 
 /// B2: the `reported` size of a member's log, on which trimming relies, is exact.
-pub fn check_log_size(node_index: usize, reported: usize, actual: usize) -> Verdict {
+pub(crate) fn check_log_size(node_index: usize, reported: usize, actual: usize) -> Verdict {
     ensure(reported == actual, "B2", &[node_index], || {
         format!("n{node_index} accounts {reported} bytes for a log of {actual}")
     })
@@ -80,7 +80,7 @@ pub fn check_log_size(node_index: usize, reported: usize, actual: usize) -> Verd
 
 /// The expected size of one member's WAL, derived from its writes.
 #[derive(Clone, Debug, Default)]
-pub struct WalUsage {
+pub(crate) struct WalUsage {
     /// The last index and size of each write that is still needed.
     writes: VecDeque<(Index, u64)>,
     bytes: u64,
@@ -92,7 +92,7 @@ impl WalUsage {
     /// A recovered WAL: its last index, its size, and the largest write that it may hold. Such a
     /// write has a segment of its own.
     #[must_use]
-    pub fn recovered(last: Index, bytes: u64, largest_write: u64) -> Self {
+    pub(crate) fn recovered(last: Index, bytes: u64, largest_write: u64) -> Self {
         Self {
             writes: VecDeque::from([(last, bytes)]),
             bytes,
@@ -102,7 +102,7 @@ impl WalUsage {
     }
 
     /// Records a durable write.
-    pub fn on_write(&mut self, write: &Write) {
+    pub(crate) fn on_write(&mut self, write: &Write) {
         if write.install.is_some() {
             (self.bytes, self.writes) = (0, VecDeque::new());
         }
@@ -123,7 +123,7 @@ impl WalUsage {
     }
 
     /// Records a trim below `below`, which a full disk delays.
-    pub fn on_trim(&mut self, below: Index, is_disk_full: bool) {
+    pub(crate) fn on_trim(&mut self, below: Index, is_disk_full: bool) {
         self.is_trim_delayed = is_disk_full;
         while let Some(&(last, bytes)) = self.writes.front()
             && last < below
@@ -135,7 +135,7 @@ impl WalUsage {
 
     /// B2: a WAL of `bytes` takes at most twice the needed writes (a segment's end may stay empty),
     /// plus spare segments: the preceding one, the preallocated one and the one being written.
-    pub fn check_size(&self, node_index: usize, bytes: u64, segment: u64) -> Verdict {
+    pub(crate) fn check_size(&self, node_index: usize, bytes: u64, segment: u64) -> Verdict {
         // A segment may be rounded up to pages.
         let segment = segment.max(self.largest_write).next_multiple_of(PAGE_BYTES);
         let limit = 2 * self.bytes + 4 * segment;
@@ -148,14 +148,14 @@ impl WalUsage {
 }
 
 /// An upper bound on the size of `write` in the WAL.
-pub fn write_bytes_max(write: &Write) -> u64 {
+pub(crate) fn write_bytes_max(write: &Write) -> u64 {
     let entries: usize = write.entries.iter().map(Entry::weight).sum();
     RECORD_BYTES + entries as u64
 }
 
 /// B3: `files`, given with their lengths, have no excess segment, no slice that is not `listed`,
 /// and no other stray file. The WAL takes `log` bytes, and may keep `spare` more for recycling.
-pub fn check_files(
+pub(crate) fn check_files(
     node_index: usize,
     files: &[(u64, String)],
     (log, spare): (u64, u64),
@@ -185,7 +185,7 @@ pub fn check_files(
 }
 
 /// B3: `node_index` has at most two received snapshots: one being installed and one waiting.
-pub fn check_snapshot_count(node_index: usize, count: usize) -> Verdict {
+pub(crate) fn check_snapshot_count(node_index: usize, count: usize) -> Verdict {
     ensure(count <= 2, "B3", &[node_index], || {
         format!("n{node_index} keeps {count} received snapshots; the limit is 2")
     })

@@ -25,7 +25,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 256;
 const MESSAGES_PER_ENTRY: u64 = 4;
 
 /// B5: an encoded message is within its entries' weight, on which batch and queue limits rely.
-pub fn check_encoded_size(node_index: usize, body: &MessageBody, bytes: usize) -> Verdict {
+pub(crate) fn check_encoded_size(node_index: usize, body: &MessageBody, bytes: usize) -> Verdict {
     let MessageBody::Append { entries, .. } = body else {
         return Ok(());
     };
@@ -44,7 +44,7 @@ const UNPIPELINED_BATCHES_MAX: usize = 4;
 
 /// Unacknowledged batches by sender and receiver.
 #[derive(Clone, Debug, Default)]
-pub struct AppendWindows(BTreeMap<(usize, NodeId), Window>);
+pub(crate) struct AppendWindows(BTreeMap<(usize, NodeId), Window>);
 
 #[derive(Clone, Debug, Default)]
 struct Window {
@@ -58,24 +58,8 @@ struct Window {
 impl AppendWindows {
     /// Records that `node_index` sends `entries` to a peer. The batch must not be too large, nor
     /// one too many since the peer last responded (B5). A retransmission does not count as a new
-    /// batch.
-    pub fn on_append(
-        &mut self,
-        node_index: usize,
-        to: NodeId,
-        term: Term,
-        entries: &[Entry],
-        config: &Config,
-    ) -> Verdict {
-        let mut limits = Thresholds::default();
-        limits.pipeline_depth_max = 1;
-        let link = (node_index, to, term);
-        self.on_pipelined_append(link, entries, config, &limits)
-            .map(drop)
-    }
-
-    /// As `on_append`, with the pipeline's `limits`. Returns the number of batches in the window.
-    fn on_pipelined_append(
+    /// batch. Returns the number of batches in the window.
+    fn on_append(
         &mut self,
         (node_index, to, term): (usize, NodeId, Term),
         entries: &[Entry],
@@ -118,12 +102,12 @@ impl AppendWindows {
     }
 
     /// Clears the window when `node_index` hears from the peer, loses it, or sends it a snapshot.
-    pub fn reset(&mut self, node_index: usize, from: NodeId) {
+    pub(crate) fn reset(&mut self, node_index: usize, from: NodeId) {
         self.0.remove(&(node_index, from));
     }
 
     /// Records a restart of `node_index`.
-    pub fn on_restart(&mut self, node_index: usize) {
+    pub(crate) fn on_restart(&mut self, node_index: usize) {
         self.0.retain(|(sender, _), _| *sender != node_index);
     }
 }
@@ -133,7 +117,7 @@ const SNAPSHOT_REQUESTS_MAX: u32 = 3;
 
 /// Overlapping snapshot requests by leader and peer.
 #[derive(Clone, Debug, Default)]
-pub struct SnapshotRequests(BTreeMap<(usize, NodeId), RequestSeries>);
+pub(crate) struct SnapshotRequests(BTreeMap<(usize, NodeId), RequestSeries>);
 
 #[derive(Clone, Copy, Debug)]
 struct RequestSeries {
@@ -147,7 +131,13 @@ struct RequestSeries {
 impl SnapshotRequests {
     /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`. It must not
     /// keep doing so while an earlier snapshot is in flight (B5).
-    pub fn on_request(&mut self, now: Time, node_index: usize, to: NodeId, term: Term) -> Verdict {
+    pub(crate) fn on_request(
+        &mut self,
+        now: Time,
+        node_index: usize,
+        to: NodeId,
+        term: Term,
+    ) -> Verdict {
         let before = self.0.get(&(node_index, to)).filter(|it| it.term == term);
         let count = before.map_or(1, |it| it.count + u32::from(now > it.last_at));
         let series = RequestSeries {
@@ -162,19 +152,19 @@ impl SnapshotRequests {
     }
 
     /// Records that the snapshot arrived, failed, or is no longer needed.
-    pub fn on_finished(&mut self, node_index: usize, to: NodeId) {
+    pub(crate) fn on_finished(&mut self, node_index: usize, to: NodeId) {
         self.0.remove(&(node_index, to));
     }
 
     /// Records a restart of `node_index`.
-    pub fn on_restart(&mut self, node_index: usize) {
+    pub(crate) fn on_restart(&mut self, node_index: usize) {
         self.0.retain(|&(leader, _), _| leader != node_index);
     }
 }
 
 /// The counters at the start of an idle period (B6).
 #[derive(Clone, Debug)]
-pub struct IdleBaseline {
+pub(crate) struct IdleBaseline {
     /// When the period began.
     pub since: Time,
     /// Messages sent by members of the healthy majority before then.
@@ -185,7 +175,7 @@ pub struct IdleBaseline {
 
 /// The traffic during a period without requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Traffic {
+pub(crate) struct Traffic {
     /// The length of the period.
     pub span: Duration,
     /// Messages sent by members of the healthy majority.
@@ -196,7 +186,7 @@ pub struct Traffic {
 
 /// B6: the idle traffic of the healthy `majority` in a cluster of `members` is within what
 /// heartbeats, committed entries and responses to the other members' vote requests need.
-pub fn check_idle_traffic(
+pub(crate) fn check_idle_traffic(
     majority: &[usize],
     members: usize,
     traffic: Traffic,
@@ -230,8 +220,7 @@ fn appends_stay_within_their_window(checks: &mut Checks, sent: &Sent<'_>) -> Ver
     {
         let link = (sent.node_index, sent.to, sent.message.term);
         let limits = &sent.replica.policy().thresholds;
-        let batches =
-            (checks.windows).on_pipelined_append(link, entries, &checks.config, limits)?;
+        let batches = (checks.windows).on_append(link, entries, &checks.config, limits)?;
         if batches > UNPIPELINED_BATCHES_MAX {
             checks.model.marks.add(Mark::AppendsPipelined);
         }
@@ -268,7 +257,14 @@ mod tests {
         let mut windows = AppendWindows::default();
         let peer = NodeId(7);
         let send = |windows: &mut AppendWindows, term, entries: &[Entry]| {
-            windows.on_append(0, peer, Term(term), entries, &config())
+            let limits = Thresholds {
+                pipeline_depth_max: 1,
+                ..Thresholds::default()
+            };
+            let link = (0, peer, Term(term));
+            windows
+                .on_append(link, entries, &config(), &limits)
+                .map(drop)
         };
         let two = entries(1..=2);
         assert_eq!(send(&mut windows, 1, &two), Ok(()));

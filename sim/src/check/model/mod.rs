@@ -30,7 +30,7 @@ pub(crate) use mvcc::{KeyEvent, Mvcc};
 pub use node::{Change, Found, Lease, Node};
 pub(crate) use permissions::{AllowedKinds, Rights, prefix_of, single};
 use requests::ResponseCache;
-pub use tally::OperationCounts;
+pub(crate) use tally::OperationCounts;
 pub(crate) use v3::{V3Response, returns_keys};
 
 use crate::check::to_usize;
@@ -114,7 +114,7 @@ pub struct Users {
 impl Model {
     /// An empty store.
     #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let root = Node::directory(0);
         Self {
             versions: BTreeMap::from([(Path::root(), vec![(Index::ZERO, Some(root))])]),
@@ -212,7 +212,7 @@ impl Model {
 
     /// The statistics through the entry at `index`.
     #[must_use]
-    pub fn stats_at(&self, index: Index) -> Option<&OperationCounts> {
+    pub(crate) fn stats_at(&self, index: Index) -> Option<&OperationCounts> {
         self.stats.get(to_usize(index.0))
     }
 
@@ -239,7 +239,7 @@ impl Model {
 
     /// Whether the command at `index` was rejected because its request ID had expired.
     #[must_use]
-    pub fn was_id_expired(&self, index: Index) -> bool {
+    pub(crate) fn was_id_expired(&self, index: Index) -> bool {
         let result = self.result_at(index);
         matches!(result, Some(CommandResult::Refused(Refusal::Expired, _)))
     }
@@ -272,18 +272,18 @@ impl Model {
 
     /// The timestamp of the last entry applied.
     #[must_use]
-    pub const fn clock(&self) -> ClusterTime {
+    pub(crate) const fn clock(&self) -> ClusterTime {
         self.clock
     }
 
     /// The settings in force.
     #[must_use]
-    pub const fn settings(&self) -> &Settings {
+    pub(crate) const fn settings(&self) -> &Settings {
         &self.settings
     }
 
     /// Each member's published attributes at `index`.
-    pub fn members(&self, index: Index) -> impl Iterator<Item = &Publish> {
+    pub(crate) fn members(&self, index: Index) -> impl Iterator<Item = &Publish> {
         self.members.values().filter_map(move |published| {
             let published = published.iter().rev().find(|(at, _)| *at <= index);
             published.map(|(_, publish)| publish)
@@ -306,35 +306,39 @@ impl Model {
 
     /// The number of cached responses at `index`.
     #[must_use]
-    pub fn cached_count(&self, index: Index) -> Option<usize> {
+    pub(crate) fn cached_count(&self, index: Index) -> Option<usize> {
         self.cached_counts.get(to_usize(index.0)).copied()
     }
 
     /// The entry that set the current settings.
     #[must_use]
-    pub const fn configured(&self) -> Index {
+    pub(crate) const fn configured(&self) -> Index {
         self.configured
     }
 
     /// Every path that has ever existed.
-    pub fn paths(&self) -> impl Iterator<Item = &Path> {
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &Path> {
         self.versions.keys()
     }
 
     /// The node at `path` after the entry `at`.
     #[must_use]
-    pub fn node_at(&self, at: Index, path: &Path) -> Option<&Node> {
+    pub(crate) fn node_at(&self, at: Index, path: &Path) -> Option<&Node> {
         version_at(self.versions.get(path)?, at)
     }
 
     /// Every version of the node at `path`, oldest first.
-    pub fn versions(&self, path: &Path) -> impl Iterator<Item = &Node> {
+    pub(crate) fn versions(&self, path: &Path) -> impl Iterator<Item = &Node> {
         let versions = self.versions.get(path).into_iter().flatten();
         versions.filter_map(|(_, node)| node.as_ref())
     }
 
     /// The descendants of `path` that once existed, but do not after the entry `at`.
-    pub fn removed_descendants(&self, at: Index, path: &Path) -> impl Iterator<Item = &Path> {
+    pub(crate) fn removed_descendants(
+        &self,
+        at: Index,
+        path: &Path,
+    ) -> impl Iterator<Item = &Path> {
         let paths = self.descendants(path).map(|(other, _)| other);
         paths.filter(move |other| self.node_at(at, other).is_none())
     }

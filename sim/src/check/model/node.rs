@@ -94,7 +94,7 @@ impl Node {
 
     /// Whether the store's node matches this one. Lease IDs are internal and not compared.
     #[must_use]
-    pub fn matches(&self, actual: &NodeState) -> bool {
+    pub(crate) fn matches(&self, actual: &NodeState) -> bool {
         self.value == actual.value
             && self.created == actual.created.index().0
             && self.modified == actual.modified.index().0
@@ -106,7 +106,7 @@ impl Node {
 impl Change {
     /// Whether the node is gone afterwards.
     #[must_use]
-    pub const fn removes(&self) -> bool {
+    pub(crate) const fn removes(&self) -> bool {
         matches!(
             self.action,
             Action::Delete | Action::CompareAndDelete | Action::Expire
@@ -115,7 +115,7 @@ impl Change {
 
     /// Whether the store's event matches this one.
     #[must_use]
-    pub fn matches(&self, actual: &Event) -> bool {
+    pub(crate) fn matches(&self, actual: &Event) -> bool {
         let audience = if self.visible {
             Audience::Everyone
         } else {
@@ -141,7 +141,7 @@ impl Change {
 impl Found {
     /// Whether the store's read result matches this one.
     #[must_use]
-    pub fn matches(&self, actual: &Tree) -> bool {
+    pub(crate) fn matches(&self, actual: &Tree) -> bool {
         self.path == actual.path
             && self.node.matches(&actual.node)
             && self.children.len() == actual.children.len()

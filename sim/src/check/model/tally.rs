@@ -4,7 +4,7 @@ use quorate_core::store::{Operation, Scope, StoreStats, When};
 
 /// Counts of writes in the order set, create, update, compareAndSwap, delete, compareAndDelete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OperationCounts {
+pub(crate) struct OperationCounts {
     succeeded: [u64; 6],
     refused: [u64; 6],
     expired: u64,
@@ -13,7 +13,7 @@ pub struct OperationCounts {
 impl OperationCounts {
     /// The statistics that a member reports.
     #[must_use]
-    pub fn of(stats: &StoreStats) -> Self {
+    pub(crate) fn of(stats: &StoreStats) -> Self {
         let kinds = [
             stats.sets,
             stats.creates,
@@ -31,7 +31,7 @@ impl OperationCounts {
 
     /// The difference between `self` and `other`, which wraps on underflow.
     #[must_use]
-    pub fn minus(&self, other: &Self) -> Self {
+    pub(crate) fn minus(&self, other: &Self) -> Self {
         let subtract = |ours: [u64; 6], theirs: [u64; 6]| {
             std::array::from_fn(|kind| ours[kind].wrapping_sub(theirs[kind]))
         };
@@ -44,7 +44,7 @@ impl OperationCounts {
 
     /// Whether no count is below that in `other`.
     #[must_use]
-    pub fn is_at_least(&self, other: &Self) -> bool {
+    pub(crate) fn is_at_least(&self, other: &Self) -> bool {
         let all = |tally: &Self| {
             let counts = tally.succeeded.into_iter().chain(tally.refused);
             counts.chain([tally.expired]).collect::<Vec<_>>()

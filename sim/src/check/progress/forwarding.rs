@@ -23,12 +23,12 @@ pub(in crate::check) const RULES: Rules = Rules {
 };
 
 /// The lowest session ID that members generate for their request IDs. Clients use smaller ones.
-pub const MEMBER_SESSION_MIN: u64 = 1 << 32;
+pub(crate) const MEMBER_SESSION_MIN: u64 = 1 << 32;
 
 /// The request ID that a member assigned to a command: session, sequence number, and the sequence
 /// number through which responses are released.
 #[must_use]
-pub fn member_request_id(command: &Command) -> Option<(u64, u64, u64)> {
+pub(crate) fn member_request_id(command: &Command) -> Option<(u64, u64, u64)> {
     match command.client {
         Some(ClientRequest::Numbered {
             client,
@@ -46,7 +46,7 @@ pub fn member_request_id(command: &Command) -> Option<(u64, u64, u64)> {
 
 /// Tracks the forwarded writes for which members await responses.
 #[derive(Clone, Debug, Default)]
-pub struct Forwarding {
+pub(crate) struct Forwarding {
     /// Unanswered forwarded writes by session and sequence number, with their member and request.
     pending: BTreeMap<(u64, u64), (usize, RequestId)>,
     sessions: BTreeMap<u64, Session>,
@@ -83,7 +83,7 @@ const EARLY_RESENDS_MAX: u32 = 3;
 impl Forwarding {
     /// Records that `node_index` forwards or resends `requests`. It must release no response that
     /// it still awaits (L4), and not keep failing to release those that it has received (B4).
-    pub fn on_forward(&mut self, node_index: usize, requests: &[Forwarded]) -> Verdict {
+    pub(crate) fn on_forward(&mut self, node_index: usize, requests: &[Forwarded]) -> Verdict {
         for Forwarded { ticket, command } in requests {
             if let Some((session, sequence, acked)) = member_request_id(command) {
                 let waiter = (node_index, RequestId(*ticket));
@@ -114,7 +114,7 @@ impl Forwarding {
 
     /// B5: `node_index` does not keep resending forwarded writes in `term` before `pause` is over.
     /// It may do so occasionally, when it learns that a write may be lost.
-    pub fn check_resend_pacing(
+    pub(crate) fn check_resend_pacing(
         &mut self,
         now: Time,
         node_index: usize,
@@ -146,14 +146,14 @@ impl Forwarding {
     }
 
     /// Records that `node_index` lost its connection to the leader, so it may resend everything.
-    pub fn on_disconnect(&mut self, node_index: usize) {
+    pub(crate) fn on_disconnect(&mut self, node_index: usize) {
         self.last_sent
             .retain(|&(sender, _), _| sender != node_index);
     }
 
     /// V3: an idle `node_index` that knows the leader of `term`, and has writes to forward,
     /// forwards something in that term within `timeout`.
-    pub fn check_forwarding_started(
+    pub(crate) fn check_forwarding_started(
         &mut self,
         now: Time,
         node_index: usize,
@@ -173,7 +173,7 @@ impl Forwarding {
     }
 
     /// L4: no committed entry, whoever proposed it, releases a cached response that is awaited.
-    pub fn check_commit(&self, payload: &Payload) -> Verdict {
+    pub(crate) fn check_commit(&self, payload: &Payload) -> Verdict {
         match payload {
             Payload::Command(command) => self.check_release(command),
             Payload::Empty
@@ -185,14 +185,14 @@ impl Forwarding {
     }
 
     /// Records that `node_index` responded to `request`.
-    pub fn on_response(&mut self, node_index: usize, request: RequestId) {
+    pub(crate) fn on_response(&mut self, node_index: usize, request: RequestId) {
         self.pending
             .retain(|_, waiter| *waiter != (node_index, request));
         self.last_sent.remove(&(node_index, request.0));
     }
 
     /// Records a restart of `node_index`, which drops the previous process's pending writes.
-    pub fn on_restart(&mut self, node_index: usize) {
+    pub(crate) fn on_restart(&mut self, node_index: usize) {
         self.pending.retain(|_, (waiter, _)| *waiter != node_index);
         self.on_disconnect(node_index);
         self.forwarded_in.remove(&node_index);

@@ -10,7 +10,7 @@ use crate::env::clock::Time;
 
 /// One member's period as leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaderTenure {
+pub(crate) struct LeaderTenure {
     /// The leader's node index: its position among the simulated nodes.
     pub node_index: usize,
     /// The term in which it leads.
@@ -21,7 +21,7 @@ pub struct LeaderTenure {
 
 /// V8: a leader has heard from a quorum within two election timeouts. `last_contact` holds the time
 /// it last heard from each member, and `now` for itself.
-pub fn check_quorum_contact(
+pub(crate) fn check_quorum_contact(
     now: Time,
     tenure: LeaderTenure,
     last_contact: &[Time],
@@ -42,7 +42,7 @@ pub fn check_quorum_contact(
 
 /// V8: a leader steps down within three election timeouts of `stalled_at`, when its disk stalled or
 /// filled up. Until `faults_until`, faults kept the other members from taking over.
-pub fn check_stalled_leader(
+pub(crate) fn check_stalled_leader(
     now: Time,
     tenure: LeaderTenure,
     stalled_at: Option<Time>,
@@ -64,7 +64,7 @@ pub fn check_stalled_leader(
 
 /// L6: the staleness `age` that `node_index` reports does not understate its `silence`, the time
 /// without any peer contact.
-pub fn check_staleness(node_index: usize, age: Duration, silence: Duration) -> Verdict {
+pub(crate) fn check_staleness(node_index: usize, age: Duration, silence: Duration) -> Verdict {
     // Allow 1% for a slow clock and 50 ms for a coarse one.
     let age_min = (silence - silence / 100).saturating_sub(Duration::from_millis(50));
     ensure(age >= age_min, "L6", &[node_index], || {
@@ -74,7 +74,7 @@ pub fn check_staleness(node_index: usize, age: Duration, silence: Duration) -> V
 
 /// L6: the time that one process reports for its last contact with the leader or, as leader, with a
 /// quorum does not move backwards.
-pub fn check_contact_monotonic(
+pub(crate) fn check_contact_monotonic(
     node_index: usize,
     before: Option<Instant>,
     now: Option<Instant>,
@@ -86,7 +86,7 @@ pub fn check_contact_monotonic(
 
 /// V3: in a healthy cluster, the staleness `age` that `node_index` reports is known, and at most
 /// the election timeout.
-pub fn check_fresh(node_index: usize, age: Option<Duration>, timeout: Duration) -> Verdict {
+pub(crate) fn check_fresh(node_index: usize, age: Option<Duration>, timeout: Duration) -> Verdict {
     let is_fresh = age.is_some_and(|age| age <= timeout);
     ensure(is_fresh, "V3", &[node_index], || {
         format!("n{node_index} reports staleness {age:?} in a healthy cluster")

@@ -19,14 +19,14 @@ pub(in crate::check) const RULES: Rules = Rules {
 pub type Leader = (Term, usize);
 
 /// A member outside the healthy majority: node index, incarnation and term.
-pub type Outsider = (usize, u64, Term);
+pub(crate) type Outsider = (usize, u64, Term);
 
 /// Time for crash recovery, added to the election deadline (V1).
 const RECOVERY: Duration = Duration::from_secs(1);
 
 /// V1: the healthy majority has a leader within 12 E: 10 for the election, one for partitioned
 /// members to notice that the partition has ended, and one for the result to be observed.
-pub fn check_elected(
+pub(crate) fn check_elected(
     majority: &[usize],
     leader: Option<Leader>,
     waited: Duration,
@@ -44,7 +44,7 @@ pub fn check_elected(
 
 /// V2: without a fault, neither the leader nor the term changes. `current` is the leader that the
 /// whole healthy majority follows now, if any.
-pub fn check_leader_stable(
+pub(crate) fn check_leader_stable(
     majority: &[usize],
     previous: Option<Leader>,
     current: Option<Leader>,
@@ -61,7 +61,7 @@ pub fn check_leader_stable(
 }
 
 /// V2: the healthy majority still has a leader after 20 E.
-pub fn check_still_has_leader(majority: &[usize], current: Option<Leader>) -> Verdict {
+pub(crate) fn check_still_has_leader(majority: &[usize], current: Option<Leader>) -> Verdict {
     ensure(current.is_some(), "V2", majority, || {
         "the healthy majority lost its leader".to_owned()
     })
@@ -70,7 +70,11 @@ pub fn check_still_has_leader(majority: &[usize], current: Option<Leader>) -> Ve
 /// V2: between `before`, when the healthy majority had a leader in `leader_term`, and `now`, no
 /// other member's term rises by more than the one campaign that in-flight pre-votes allow. An
 /// isolated member loses its pre-votes (thesis §9.6), or it would depose the leader on its return.
-pub fn check_outsider_terms(before: &[Outsider], now: &[Outsider], leader_term: Term) -> Verdict {
+pub(crate) fn check_outsider_terms(
+    before: &[Outsider],
+    now: &[Outsider],
+    leader_term: Term,
+) -> Verdict {
     for &(node_index, incarnation, term) in now {
         let same_process = before
             .iter()
@@ -88,7 +92,7 @@ pub fn check_outsider_terms(before: &[Outsider], now: &[Outsider], leader_term: 
 
 /// V3: a probe is served within the `backlog` of earlier work plus 3 E, of which one is for the
 /// first attempt.
-pub fn check_served(
+pub(crate) fn check_served(
     majority: &[usize],
     waited: Duration,
     timeout: Duration,
@@ -106,7 +110,7 @@ pub fn check_served(
 
 /// V3: in an idle cluster, a probe takes at most `limit`, the time for messages and syncs. A slower
 /// one must have waited for a timer.
-pub fn check_idle_latency(probe: u64, took: Duration, limit: Duration) -> Verdict {
+pub(crate) fn check_idle_latency(probe: u64, took: Duration, limit: Duration) -> Verdict {
     ensure(took <= limit, "V3", &[], || {
         format!("probe {probe} took {took:?} in an idle cluster; the limit is {limit:?}")
     })
@@ -114,14 +118,14 @@ pub fn check_idle_latency(probe: u64, took: Duration, limit: Duration) -> Verdic
 
 /// Whether there is at least one value, and all are present and equal.
 #[must_use]
-pub fn are_equal<T: PartialEq>(values: &[Option<T>]) -> bool {
+pub(crate) fn are_equal<T: PartialEq>(values: &[Option<T>]) -> bool {
     let is_present = values.first().is_some_and(Option::is_some);
     is_present && values.iter().all(|other| *other == values[0])
 }
 
 /// Checks that `nodes` reached equal states within 20 E. `id` is V4 for the healthy majority, or V9
 /// for all members.
-pub fn check_converged(
+pub(crate) fn check_converged(
     id: &'static str,
     nodes: &[usize],
     has_converged: bool,
@@ -136,7 +140,7 @@ pub fn check_converged(
 }
 
 /// V9: the corrupt log of `node_index` has been repaired.
-pub fn check_repaired(node_index: usize, repair_through: Option<Index>) -> Verdict {
+pub(crate) fn check_repaired(node_index: usize, repair_through: Option<Index>) -> Verdict {
     ensure(repair_through.is_none(), "V9", &[node_index], || {
         format!("n{node_index} still needs log repair through {repair_through:?}")
     })
@@ -144,7 +148,7 @@ pub fn check_repaired(node_index: usize, repair_through: Option<Index>) -> Verdi
 
 /// V9: an idle `node_index`, whose log is durable through `reached`, awaits no repair through an
 /// index that it holds.
-pub fn check_repair_ended(
+pub(crate) fn check_repair_ended(
     node_index: usize,
     repair_through: Option<Index>,
     reached: Index,
@@ -159,7 +163,7 @@ pub fn check_repair_ended(
 }
 
 /// V5: every request got a response. `pending` is the member and description of one that did not.
-pub fn check_no_pending_request(pending: Option<(usize, String)>) -> Verdict {
+pub(crate) fn check_no_pending_request(pending: Option<(usize, String)>) -> Verdict {
     let Some((node_index, request)) = pending else {
         return Ok(());
     };
@@ -168,7 +172,7 @@ pub fn check_no_pending_request(pending: Option<(usize, String)>) -> Verdict {
 }
 
 /// V8: `node_index` responds immediately to a cancelled request, and leaves none `open`.
-pub fn check_cancel_answered(node_index: usize, open: Option<RequestId>) -> Verdict {
+pub(crate) fn check_cancel_answered(node_index: usize, open: Option<RequestId>) -> Verdict {
     ensure(open.is_none(), "V8", &[node_index], || {
         format!("n{node_index} did not respond to cancelled request {open:?}")
     })
@@ -176,7 +180,7 @@ pub fn check_cancel_answered(node_index: usize, open: Option<RequestId>) -> Verd
 
 /// V3: an idle `node_index` keeps a local read waiting for the v2 index `at_least` only if it has
 /// not `reached` that.
-pub fn check_local_read(node_index: usize, at_least: V2Index, reached: V2Index) -> Verdict {
+pub(crate) fn check_local_read(node_index: usize, at_least: V2Index, reached: V2Index) -> Verdict {
     ensure(at_least > reached, "V3", &[node_index], || {
         format!(
             "n{node_index} is at {reached} but does not serve a read with minimum index {at_least}"
@@ -185,7 +189,7 @@ pub fn check_local_read(node_index: usize, at_least: V2Index, reached: V2Index) 
 }
 
 /// Checks that a graceful shutdown of `node_index` left no request (L3) and no watch (W5) open.
-pub fn check_clean_shutdown(
+pub(crate) fn check_clean_shutdown(
     node_index: usize,
     request: Option<RequestId>,
     watch: Option<WatchId>,
@@ -200,7 +204,7 @@ pub fn check_clean_shutdown(
 
 /// V8: an otherwise healthy cluster copes with a full disk at `node_index` within 6 E. `is_done`
 /// means that another member leads and requests get responses.
-pub fn check_full_disk_failover(
+pub(crate) fn check_full_disk_failover(
     node_index: usize,
     is_done: bool,
     waited: Duration,
@@ -213,7 +217,7 @@ pub fn check_full_disk_failover(
 }
 
 /// V5: `node_index` shuts down within 4 E if nothing is faulty except, possibly, its own disk.
-pub fn check_shutdown_time(
+pub(crate) fn check_shutdown_time(
     node_index: usize,
     has_exited: bool,
     waited: Duration,
@@ -227,7 +231,7 @@ pub fn check_shutdown_time(
 
 /// M8: a leader that shuts down does not leave the others to wait for an election timeout.
 /// `successor_term` is the highest term among the members that could have taken over.
-pub fn check_leadership_transferred(
+pub(crate) fn check_leadership_transferred(
     node_index: usize,
     leader_term: Option<Term>,
     successor_term: Option<Term>,
@@ -242,7 +246,7 @@ pub fn check_leadership_transferred(
 
 /// V5: the log of `node_index` does not grow beyond `before` once it has closed for shutdown.
 /// Otherwise the shutdown would never finish under load.
-pub fn check_log_frozen(node_index: usize, before: Index, last: Index) -> Verdict {
+pub(crate) fn check_log_frozen(node_index: usize, before: Index, last: Index) -> Verdict {
     ensure(last <= before, "V5", &[node_index], || {
         format!("the log of n{node_index} grows from {before} to {last} during shutdown")
     })
@@ -250,7 +254,7 @@ pub fn check_log_frozen(node_index: usize, before: Index, last: Index) -> Verdic
 
 /// V5: a non-leader has no pending `writes` once it has closed for shutdown. It can never learn
 /// their outcomes, so they would hang until their clients time out.
-pub fn check_no_pending_writes(node_index: usize, writes: usize) -> Verdict {
+pub(crate) fn check_no_pending_writes(node_index: usize, writes: usize) -> Verdict {
     ensure(writes == 0, "V5", &[node_index], || {
         format!("n{node_index} is closed to peers for shutdown, but {writes} writes still wait")
     })
@@ -258,7 +262,7 @@ pub fn check_no_pending_writes(node_index: usize, writes: usize) -> Verdict {
 
 /// M8: `node_index` exits gracefully only once it knows of a successor. `is_leader` says that it
 /// still leads members that could take over.
-pub fn check_successor_known(node_index: usize, is_leader: bool) -> Verdict {
+pub(crate) fn check_successor_known(node_index: usize, is_leader: bool) -> Verdict {
     ensure(!is_leader, "M8", &[node_index], || {
         format!("n{node_index} exits before another member has become leader")
     })
@@ -267,7 +271,7 @@ pub fn check_successor_known(node_index: usize, is_leader: bool) -> Verdict {
 /// V5: after a snapshot through `last` has replaced the log, the `first` entry that a request waits
 /// for is neither covered by it nor from an earlier term. Such an entry can no longer arrive, and
 /// only an unrelated write would end the wait.
-pub fn check_awaited_entry(node_index: usize, first: Option<LogId>, last: LogId) -> Verdict {
+pub(crate) fn check_awaited_entry(node_index: usize, first: Option<LogId>, last: LogId) -> Verdict {
     let can_arrive = first.is_none_or(|first| first.index > last.index && first.term >= last.term);
     ensure(can_arrive, "V5", &[node_index], || {
         format!("a request at n{node_index} waits for {first:?}, which {last} has superseded")
@@ -275,7 +279,7 @@ pub fn check_awaited_entry(node_index: usize, first: Option<LogId>, last: LogId)
 }
 
 /// V6: all watches have caught up. `behind` is a watch that has not, and its member.
-pub fn check_watches_caught_up(behind: Option<(WatchId, usize)>) -> Verdict {
+pub(crate) fn check_watches_caught_up(behind: Option<(WatchId, usize)>) -> Verdict {
     let nodes: Vec<usize> = behind.iter().map(|&(_, node_index)| node_index).collect();
     ensure(behind.is_none(), "V6", &nodes, || {
         format!("{behind:?} has not received all its events")
@@ -285,7 +289,7 @@ pub fn check_watches_caught_up(behind: Option<(WatchId, usize)>) -> Verdict {
 /// Returns whether a leadership transfer to an up-to-date member has completed. `request` holds its
 /// term and target. An election must begin within 3 E, and the target lead within 12 E (M8). It may
 /// lose an election, so the caller repeats the request at any other winner.
-pub fn check_transfer_progress(
+pub(crate) fn check_transfer_progress(
     nodes: &[usize],
     request: Leader,
     current: Option<Leader>,

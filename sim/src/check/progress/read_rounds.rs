@@ -17,7 +17,7 @@ pub(in crate::check) const RULES: Rules = Rules {
 
 /// Tracks the read-index requests that leaders receive and the rounds that followers confirm.
 #[derive(Clone, Debug)]
-pub struct ReadRounds {
+pub(crate) struct ReadRounds {
     records: Vec<NodeRecord>,
     /// The number of read-index requests so far, which gives each its position.
     count: u64,
@@ -39,7 +39,7 @@ struct NodeRecord {
 impl ReadRounds {
     /// Creates empty state for `node_count` nodes.
     #[must_use]
-    pub fn new(node_count: usize) -> Self {
+    pub(crate) fn new(node_count: usize) -> Self {
         Self {
             records: vec![NodeRecord::default(); node_count],
             count: 0,
@@ -47,12 +47,12 @@ impl ReadRounds {
     }
 
     /// Records a restart of `node_index`.
-    pub fn on_restart(&mut self, node_index: usize) {
+    pub(crate) fn on_restart(&mut self, node_index: usize) {
         self.records[node_index] = NodeRecord::default();
     }
 
     /// Records that `node_index`, the leader of `term`, received a read-index request from `from`.
-    pub fn on_request(&mut self, node_index: usize, term: Term, from: NodeId) {
+    pub(crate) fn on_request(&mut self, node_index: usize, term: Term, from: NodeId) {
         self.count += 1;
         if let Some(NodeRecord { pending, .. }) = self.records[node_index].in_term(term) {
             let is_first = !pending.contains_key(&from);
@@ -61,7 +61,7 @@ impl ReadRounds {
     }
 
     /// Records that `node_index` responded to the read-index request of `to` in `term`.
-    pub fn on_response(&mut self, node_index: usize, term: Term, to: NodeId) {
+    pub(crate) fn on_response(&mut self, node_index: usize, term: Term, to: NodeId) {
         if let Some(NodeRecord {
             pending,
             highest_answered,
@@ -75,14 +75,14 @@ impl ReadRounds {
     }
 
     /// Records that `node_index` received `round` from the leader of `term`.
-    pub fn on_round_received(&mut self, node_index: usize, term: Term, round: u64) {
+    pub(crate) fn on_round_received(&mut self, node_index: usize, term: Term, round: u64) {
         if let Some(NodeRecord { received_round, .. }) = self.records[node_index].in_term(term) {
             *received_round = round.max(*received_round);
         }
     }
 
     /// Records that `node_index` confirmed `round` to the leader of `term`.
-    pub fn on_round_confirmed(&mut self, node_index: usize, term: Term, round: u64) {
+    pub(crate) fn on_round_confirmed(&mut self, node_index: usize, term: Term, round: u64) {
         if let Some(NodeRecord {
             confirmed_round, ..
         }) = self.records[node_index].in_term(term)
@@ -96,7 +96,7 @@ impl ReadRounds {
     /// # Errors
     /// Fails with V3 if a leader served a later request before an earlier one, or if a follower has
     /// not confirmed the latest round.
-    pub fn check_idle(&mut self, node_index: usize, raft: &Raft) -> Verdict {
+    pub(crate) fn check_idle(&mut self, node_index: usize, raft: &Raft) -> Verdict {
         let term = raft.hard_state().term;
         let is_follower = raft.role() == Role::Follower
             && raft.leader_to_ask().is_some()

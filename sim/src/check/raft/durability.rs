@@ -15,7 +15,7 @@ pub(in crate::check) const RULES: Rules = Rules {
 
 /// A node's durable state: what recovery would find if a power cut lost every unsynced write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Image {
+pub(crate) struct Image {
     hard_state: HardState,
     /// The entry before the first one in the log.
     pub(in crate::check) start: LogId,
@@ -29,7 +29,7 @@ impl Image {
     /// Builds the image that recovery found. `applied` is the last entry in the tables, and its
     /// term is a lower bound for the node's term.
     #[must_use]
-    pub fn recovered(
+    pub(crate) fn recovered(
         hard_state: HardState,
         applied: LogId,
         start: LogId,
@@ -53,7 +53,7 @@ impl Image {
 
     /// Marks the image as needing repair through `required`, if its log ends before that.
     #[must_use]
-    pub fn needing_repair(self, required: Option<Index>) -> Self {
+    pub(crate) fn needing_repair(self, required: Option<Index>) -> Self {
         let repair_through = required.filter(|&required| required > self.last().index);
         Self {
             repair_through,
@@ -63,12 +63,12 @@ impl Image {
 
     /// The index through which the log needs repair before the node may vote or acknowledge.
     #[must_use]
-    pub const fn repair_through(&self) -> Option<Index> {
+    pub(crate) const fn repair_through(&self) -> Option<Index> {
         self.repair_through
     }
 
     /// Records that `write` has been synced.
-    pub fn on_synced(&mut self, write: &Write) {
+    pub(crate) fn on_synced(&mut self, write: &Write) {
         self.hard_state = write.hard_state;
         if let Some(install) = write.install {
             (self.start, self.terms) = (install, Vec::new());
@@ -87,7 +87,7 @@ impl Image {
 
     /// Records that a snapshot through `last` replaced the tables. Unless the log contains `last`,
     /// recovery restarts the log after it, whether or not the WAL recorded the installation.
-    pub fn on_snapshot_installed(&mut self, last: LogId) {
+    pub(crate) fn on_snapshot_installed(&mut self, last: LogId) {
         if self.term_at(last.index) != Some(last.term) && self.start != last {
             self.start = last;
             self.terms.clear();
@@ -106,13 +106,13 @@ impl Image {
 
     /// Term and vote.
     #[must_use]
-    pub const fn hard_state(&self) -> HardState {
+    pub(crate) const fn hard_state(&self) -> HardState {
         self.hard_state
     }
 
     /// The last entry.
     #[must_use]
-    pub fn last(&self) -> LogId {
+    pub(crate) fn last(&self) -> LogId {
         match self.terms.last() {
             Some(&term) => LogId {
                 term,
@@ -124,7 +124,7 @@ impl Image {
 
     /// The term of the entry at `index`, if the log has it.
     #[must_use]
-    pub fn term_at(&self, index: Index) -> Option<Term> {
+    pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         let after = index.0.checked_sub(self.start.index.0 + 1)?;
         self.terms.get(usize::try_from(after).ok()?).copied()
     }
@@ -132,21 +132,21 @@ impl Image {
     /// Whether the log through `id` is durable. By Log Matching, it is enough to check `id`.
     /// Entries before the log's start are in the tables.
     #[must_use]
-    pub fn contains(&self, id: LogId) -> bool {
+    pub(crate) fn contains(&self, id: LogId) -> bool {
         id.index <= self.start.index || self.term_at(id.index) == Some(id.term)
     }
 }
 
 /// The durable images of all nodes.
 #[derive(Clone, Debug)]
-pub struct Durability {
+pub(crate) struct Durability {
     images: Vec<Image>,
 }
 
 impl Durability {
     /// Creates empty images for `node_count` nodes.
     #[must_use]
-    pub fn new(node_count: usize) -> Self {
+    pub(crate) fn new(node_count: usize) -> Self {
         Self {
             images: vec![Image::default(); node_count],
         }
@@ -154,18 +154,18 @@ impl Durability {
 
     /// The durable image of `node_index`.
     #[must_use]
-    pub fn image(&self, node_index: usize) -> &Image {
+    pub(crate) fn image(&self, node_index: usize) -> &Image {
         &self.images[node_index]
     }
 
     /// Mutable access to the image of `node_index`.
-    pub fn image_mut(&mut self, node_index: usize) -> &mut Image {
+    pub(crate) fn image_mut(&mut self, node_index: usize) -> &mut Image {
         &mut self.images[node_index]
     }
 
     /// R11: the image that `node_index` has `recovered` lacks no durable state. `submitted` is the
     /// image that would result if every submitted write had become durable.
-    pub fn check_recovery(
+    pub(crate) fn check_recovery(
         &mut self,
         node_index: usize,
         recovered: Image,
@@ -203,13 +203,7 @@ impl Durability {
 
     /// R8: `node_index` commits `id` only if it is durable on a majority. As the leader of
     /// `leader_term`, it commits no entry of an older term by counting replicas.
-    pub fn check_commit(&self, node_index: usize, id: LogId, leader_term: Option<Term>) -> Verdict {
-        self.check_commit_with(node_index, id, leader_term, &|node_indexes| {
-            2 * node_indexes.len() > self.images.len()
-        })
-    }
-
-    pub(in crate::check) fn check_commit_with(
+    pub(in crate::check) fn check_commit(
         &self,
         node_index: usize,
         id: LogId,
@@ -240,7 +234,7 @@ impl Durability {
     }
 
     /// R10: `node_index` sends no message that [`counts_towards_quorum`] during a repair.
-    pub fn check_not_repairing(&self, node_index: usize) -> Verdict {
+    pub(crate) fn check_not_repairing(&self, node_index: usize) -> Verdict {
         let repair_through = self.images[node_index].repair_through;
         ensure(repair_through.is_none(), "R10", &[node_index], || {
             let last = self.images[node_index].last();
@@ -253,7 +247,7 @@ impl Durability {
 
     /// R10: `node_index` acknowledges the log through `through` only if `id`, its in-memory entry
     /// at that index, is durable.
-    pub fn check_acknowledgement(
+    pub(crate) fn check_acknowledgement(
         &self,
         node_index: usize,
         through: Index,
@@ -271,7 +265,7 @@ impl Durability {
     /// entries, since another could depose it and then lose the election. Exempt are one that lost
     /// entries to corruption, which it may have acknowledged, and one whose log has a later term,
     /// which ignores this leader.
-    pub fn check_transfer(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
+    pub(crate) fn check_transfer(&self, node_index: usize, to: usize, last: LogId) -> Verdict {
         let image = &self.images[to];
         let has_later_term = image.last().term > last.term;
         let is_allowed = image.contains(last) || image.repair_through.is_some() || has_later_term;
@@ -288,7 +282,7 @@ impl Durability {
 /// Whether the message counts towards a quorum: a vote, an acknowledgement of entries or a
 /// confirmation of leadership. A node must not send these while its log needs repair.
 #[must_use]
-pub const fn counts_towards_quorum(body: &MessageBody) -> bool {
+pub(crate) const fn counts_towards_quorum(body: &MessageBody) -> bool {
     match body {
         MessageBody::Vote { .. } => true,
         MessageBody::PreVoteReply { granted } | MessageBody::VoteReply { granted } => *granted,
@@ -309,13 +303,7 @@ pub const fn counts_towards_quorum(body: &MessageBody) -> bool {
 }
 
 /// R11: after a power cut, no majority can elect a node that lacks the entry `acknowledged`.
-pub fn check_power_loss(recovered: &[Image], acknowledged: Option<LogId>) -> Verdict {
-    check_power_loss_with(recovered, acknowledged, |_, node_indexes| {
-        2 * node_indexes.len() > recovered.len()
-    })
-}
-
-pub(in crate::check) fn check_power_loss_with(
+pub(in crate::check) fn check_power_loss(
     recovered: &[Image],
     acknowledged: Option<LogId>,
     is_electable: impl Fn(&Image, &[usize]) -> bool,
@@ -343,7 +331,11 @@ pub(in crate::check) fn check_power_loss_with(
 
 /// R11: a recovery that cannot read the last durable record, which may be acknowledged, does not
 /// discard it as a torn write. `intact` is what it would have `recovered` without the fault.
-pub fn check_unreadable_tail(node_index: usize, recovered: &Image, intact: &Image) -> Verdict {
+pub(crate) fn check_unreadable_tail(
+    node_index: usize,
+    recovered: &Image,
+    intact: &Image,
+) -> Verdict {
     let knows_of_loss = recovered.repair_through.is_some();
     let is_safe = recovered == intact || knows_of_loss;
     ensure(is_safe, "R11", &[node_index], || {
@@ -360,7 +352,7 @@ pub fn check_unreadable_tail(node_index: usize, recovered: &Image, intact: &Imag
 
 /// R10: an idle `node_index` has synced everything, so that a power cut cannot change its disk.
 /// `unsynced` describes any change that it has not synced.
-pub fn check_all_synced(node_index: usize, unsynced: Option<String>) -> Verdict {
+pub(crate) fn check_all_synced(node_index: usize, unsynced: Option<String>) -> Verdict {
     ensure(unsynced.is_none(), "R10", &[node_index], || {
         format!("n{node_index} is idle but never synced {unsynced:?}")
     })
@@ -432,6 +424,10 @@ mod tests {
         disks
     }
 
+    fn is_majority(of_three: &[usize]) -> bool {
+        of_three.len() >= 2
+    }
+
     #[test]
     fn r10_an_idle_node_has_synced_everything() {
         assert_eq!(check_all_synced(0, None), Ok(()));
@@ -442,9 +438,18 @@ mod tests {
     #[test]
     fn r8_a_commit_needs_a_majority_of_disks_and_the_current_term() {
         let disks = disks(&[&[id(1, 1), id(1, 2)], &[id(1, 1)], &[id(1, 1), id(2, 2)]]);
-        assert_eq!(disks.check_commit(0, id(1, 1), Some(Term(1))), Ok(()));
-        assert_eq!(id_of(&disks.check_commit(0, id(1, 1), Some(Term(2)))), "R8");
-        assert_eq!(id_of(&disks.check_commit(0, id(1, 2), Some(Term(1)))), "R8");
+        assert_eq!(
+            disks.check_commit(0, id(1, 1), Some(Term(1)), &is_majority),
+            Ok(())
+        );
+        assert_eq!(
+            id_of(&disks.check_commit(0, id(1, 1), Some(Term(2)), &is_majority)),
+            "R8"
+        );
+        assert_eq!(
+            id_of(&disks.check_commit(0, id(1, 2), Some(Term(1)), &is_majority)),
+            "R8"
+        );
     }
 
     #[test]
@@ -564,9 +569,17 @@ mod tests {
     fn r11_no_electable_node_lacks_an_acknowledged_entry() {
         let images = |logs: &[&[LogId]]| disks(logs).images;
         let kept = images(&[&[id(1, 1), id(1, 2)], &[id(1, 1)], &[id(1, 1), id(1, 2)]]);
-        assert_eq!(check_power_loss(&kept, Some(id(1, 2))), Ok(()));
+        assert_eq!(
+            check_power_loss(&kept, Some(id(1, 2)), |_, nodes| is_majority(nodes)),
+            Ok(())
+        );
         let lost = images(&[&[id(1, 1), id(1, 2)], &[id(1, 1)], &[id(1, 1)]]);
-        assert_eq!(id_of(&check_power_loss(&lost, Some(id(1, 2)))), "R11");
+        assert_eq!(
+            id_of(&check_power_loss(&lost, Some(id(1, 2)), |_, nodes| {
+                is_majority(nodes)
+            })),
+            "R11"
+        );
     }
 
     #[test]

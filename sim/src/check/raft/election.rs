@@ -24,7 +24,7 @@ pub(in crate::check) const RULES: Rules = Rules {
 
 /// The leaders and votes of the whole run, including those of crashed nodes.
 #[derive(Clone, Debug)]
-pub struct Election {
+pub(crate) struct Election {
     leaders: BTreeMap<Term, usize>,
     votes: BTreeMap<(usize, Term), NodeId>,
     /// Per node: the highest term in which it voted or acknowledged entries.
@@ -39,7 +39,7 @@ pub struct Election {
 
 /// The state that a message from an older term must not change (R16).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ObservedState {
+pub(crate) struct ObservedState {
     /// Term and vote.
     pub hard_state: HardState,
     /// The node's role.
@@ -62,7 +62,7 @@ pub struct ObservedState {
 /// The term that the receiver of `message` must adopt, or zero if none. Pre-votes carry a
 /// hypothetical term, and a node with a live leader ignores vote requests (thesis §4.2.3, §9.6).
 #[must_use]
-pub const fn term_to_adopt(message: &Message) -> Term {
+pub(crate) const fn term_to_adopt(message: &Message) -> Term {
     match message.body {
         MessageBody::PreVote { .. }
         | MessageBody::PreVoteReply { granted: true }
@@ -85,7 +85,7 @@ pub const fn term_to_adopt(message: &Message) -> Term {
 impl Election {
     /// Creates an empty history for `node_count` nodes.
     #[must_use]
-    pub fn new(node_count: usize) -> Self {
+    pub(crate) fn new(node_count: usize) -> Self {
         Self {
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
@@ -98,7 +98,7 @@ impl Election {
     }
 
     /// Records that `node_index` leads in `term`, which must have no other leader (R1).
-    pub fn on_elected(&mut self, node_index: usize, term: Term) -> Verdict {
+    pub(crate) fn on_elected(&mut self, node_index: usize, term: Term) -> Verdict {
         let leader = *self.leaders.entry(term).or_insert(node_index);
         ensure(leader == node_index, "R1", &[leader, node_index], || {
             format!("n{leader} and n{node_index} both lead in term {term}")
@@ -107,13 +107,13 @@ impl Election {
 
     /// The leader of `term`, if it had one.
     #[must_use]
-    pub fn leader(&self, term: Term) -> Option<usize> {
+    pub(crate) fn leader(&self, term: Term) -> Option<usize> {
         self.leaders.get(&term).copied()
     }
 
     /// Records that `node_index` sends a vote for `candidate`, which must be durable and its only
     /// one in this term (R2). A vote request counts as a vote for itself.
-    pub fn on_vote(
+    pub(crate) fn on_vote(
         &mut self,
         node_index: usize,
         term: Term,
@@ -136,7 +136,7 @@ impl Election {
     }
 
     /// Records that `node_index` votes or acknowledges in `term`, which must be durable (R3).
-    pub fn on_term_sent(&mut self, node_index: usize, term: Term, durable: Term) -> Verdict {
+    pub(crate) fn on_term_sent(&mut self, node_index: usize, term: Term, durable: Term) -> Verdict {
         self.persisted_terms[node_index] = self.persisted_terms[node_index].max(term);
         ensure(durable >= term, "R3", &[node_index], || {
             format!("n{node_index} sends a message in term {term}; its disk holds term {durable}")
@@ -144,7 +144,7 @@ impl Election {
     }
 
     /// Records the current term of `node_index`, which must not decrease (R3).
-    pub fn observe_term(&mut self, node_index: usize, term: Term) -> Verdict {
+    pub(crate) fn observe_term(&mut self, node_index: usize, term: Term) -> Verdict {
         let before = std::mem::replace(&mut self.terms[node_index], term);
         ensure(term >= before, "R3", &[node_index], || {
             format!("the term of n{node_index} decreases from {before} to {term}")
@@ -158,7 +158,7 @@ impl Election {
 
     /// Records that `node_index` restarts in `term`. It may only forget terms in which it neither
     /// voted nor acknowledged entries (R3).
-    pub fn on_restart(&mut self, node_index: usize, term: Term) -> Verdict {
+    pub(crate) fn on_restart(&mut self, node_index: usize, term: Term) -> Verdict {
         self.terms[node_index] = term;
         let sent_term = self.persisted_terms[node_index];
         ensure(term >= sent_term, "R3", &[node_index], || {
@@ -167,7 +167,11 @@ impl Election {
     }
 
     /// M8: `node_index` campaigns in no `term` after `shutdown_term`, when its shutdown began.
-    pub fn check_campaign(node_index: usize, term: Term, shutdown_term: Option<Term>) -> Verdict {
+    pub(crate) fn check_campaign(
+        node_index: usize,
+        term: Term,
+        shutdown_term: Option<Term>,
+    ) -> Verdict {
         let may_campaign = shutdown_term.is_none_or(|last| term <= last);
         ensure(may_campaign, "M8", &[node_index], || {
             format!("n{node_index} campaigns in term {term} while shutting down")
@@ -175,7 +179,7 @@ impl Election {
     }
 
     /// Records that `from` granted `node_index` a pre-vote for `term`.
-    pub fn on_pre_vote_granted(&mut self, node_index: usize, term: Term, from: NodeId) {
+    pub(crate) fn on_pre_vote_granted(&mut self, node_index: usize, term: Term, from: NodeId) {
         let (pre_vote_term, grants) = &mut self.pre_votes[node_index];
         if *pre_vote_term < term {
             (*pre_vote_term, *grants) = (term, BTreeSet::new());
@@ -187,13 +191,7 @@ impl Election {
 
     /// V2: `node_index` requests votes in `term` only after it has won the pre-vote (thesis §9.6).
     /// Not for leadership transfers.
-    pub fn check_vote_request(&self, node_index: usize, term: Term) -> Verdict {
-        self.check_vote_request_with(node_index, term, |grants| {
-            grants.len() + 1 > self.terms.len() / 2
-        })
-    }
-
-    fn check_vote_request_with(
+    fn check_vote_request(
         &self,
         node_index: usize,
         term: Term,
@@ -214,7 +212,7 @@ impl Election {
     }
 
     /// R3: the `term` of `node_index` is at least that of any message it has handled (Raft §5.1).
-    pub fn check_term_adopted(node_index: usize, message_term: Term, term: Term) -> Verdict {
+    pub(crate) fn check_term_adopted(node_index: usize, message_term: Term, term: Term) -> Verdict {
         ensure(message_term <= term, "R3", &[node_index], || {
             format!("n{node_index} received term {message_term} but stays in {term}")
         })
@@ -222,7 +220,7 @@ impl Election {
 
     /// R16: the state of `node_index` is unchanged by a message from an older term, or by a vote
     /// request that arrived while it had a leader.
-    pub fn check_ignored(
+    pub(crate) fn check_ignored(
         node_index: usize,
         before: &ObservedState,
         after: &ObservedState,
@@ -314,7 +312,7 @@ fn votes_are_durable(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
         // A vote request may leave after its sender has found a leader and a new configuration.
         let raft = sent.replica.raft();
         if checks.keeps_counters && !transfer && raft.role() == Role::Candidate {
-            election.check_vote_request_with(node_index, term, |grants| {
+            election.check_vote_request(node_index, term, |grants| {
                 is_quorum(raft.configuration(), |id| {
                     id == raft.id() || grants.contains(&id)
                 })
@@ -395,13 +393,24 @@ mod tests {
     #[test]
     fn v2_a_campaign_needs_a_quorum_of_pre_votes() {
         let mut election = Election::new(4);
+        // With its own vote, that is three of four.
+        let is_enough = |grants: &[NodeId]| grants.len() >= 2;
         election.on_pre_vote_granted(0, Term(4), NodeId(7));
         election.on_pre_vote_granted(0, Term(4), NodeId(7));
-        assert_eq!(id_of(&election.check_vote_request(0, Term(4))), "V2");
+        assert_eq!(
+            id_of(&election.check_vote_request(0, Term(4), is_enough)),
+            "V2"
+        );
         election.on_pre_vote_granted(0, Term(4), NodeId(8));
-        assert_eq!(election.check_vote_request(0, Term(4)), Ok(()));
-        assert_eq!(id_of(&election.check_vote_request(0, Term(5))), "V2");
-        assert_eq!(Election::new(1).check_vote_request(0, Term(1)), Ok(()));
+        assert_eq!(election.check_vote_request(0, Term(4), is_enough), Ok(()));
+        assert_eq!(
+            id_of(&election.check_vote_request(0, Term(5), is_enough)),
+            "V2"
+        );
+        assert_eq!(
+            Election::new(1).check_vote_request(0, Term(1), |_| true),
+            Ok(())
+        );
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(in crate::check) const RULES: Rules = Rules {
 
 /// Tracks the log of every node as a chain of hashes.
 #[derive(Clone, Debug)]
-pub struct Logs {
+pub(crate) struct Logs {
     /// The hash of the log through each (term, index). By Log Matching, it is unique.
     known: BTreeMap<LogId, KnownEntry>,
     tracked: Vec<TrackedLog>,
@@ -60,7 +60,7 @@ struct TrackedEntry {
 
 /// A node's log indexes, which must stay ordered and must not regress (R9).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogIndexes {
+pub(crate) struct LogIndexes {
     /// The first index of the log in memory.
     pub first: Index,
     /// The last index checkpointed to its tables.
@@ -76,7 +76,7 @@ pub struct LogIndexes {
 impl Logs {
     /// Empty logs of `node_count` nodes.
     #[must_use]
-    pub fn new(node_count: usize) -> Self {
+    pub(crate) fn new(node_count: usize) -> Self {
         Self {
             known: BTreeMap::new(),
             tracked: vec![TrackedLog::default(); node_count],
@@ -88,7 +88,7 @@ impl Logs {
     /// Records that `node_index` recovered the log `entries`, which follow the committed entry
     /// `start`. They must equal those seen earlier with the same IDs (R4), and its tables must
     /// match the ledger (R7).
-    pub fn on_restart<'a>(
+    pub(crate) fn on_restart<'a>(
         &mut self,
         now: Time,
         node_index: usize,
@@ -123,14 +123,14 @@ impl Logs {
 
     /// Whether a snapshot has replaced the log of `node_index`, which now begins after `start`.
     #[must_use]
-    pub fn is_replaced(&self, node_index: usize, start: LogId) -> bool {
+    pub(crate) fn is_replaced(&self, node_index: usize, start: LogId) -> bool {
         let log = &self.tracked[node_index];
         start != log.start && log.id_at(start.index) != Some(start)
     }
 
     /// Records that a snapshot through `start` replaced the log of `node_index`. It must be in the
     /// ledger, and beyond the commit index (R15).
-    pub fn on_snapshot_installed(
+    pub(crate) fn on_snapshot_installed(
         &mut self,
         node_index: usize,
         start: LogId,
@@ -158,7 +158,7 @@ impl Logs {
     /// - R5 if a leader truncated its own log.
     /// - R14 if a committed entry was truncated.
     /// - R15 if a snapshot discarded the entries after it.
-    pub fn observe<'a>(
+    pub(crate) fn observe<'a>(
         &mut self,
         now: Time,
         node_index: usize,
@@ -205,7 +205,12 @@ impl Logs {
     }
 
     /// R6: `node_index`, which has just become leader, has every committed entry.
-    pub fn check_new_leader(&self, node_index: usize, term: Term, ledger: &Ledger) -> Verdict {
+    pub(crate) fn check_new_leader(
+        &self,
+        node_index: usize,
+        term: Term,
+        ledger: &Ledger,
+    ) -> Verdict {
         // A delayed vote can elect a leader for a term that has already been superseded.
         let last = ledger.last_before(term);
         let base = self.tracked[node_index].base.index;
@@ -220,7 +225,7 @@ impl Logs {
     }
 
     /// Records the log indexes of `node_index`, which must be ordered and must not regress (R9).
-    pub fn observe_indexes(&mut self, node_index: usize, indexes: LogIndexes) -> Verdict {
+    pub(crate) fn observe_indexes(&mut self, node_index: usize, indexes: LogIndexes) -> Verdict {
         let before = std::mem::replace(&mut self.indexes[node_index], indexes);
         let is_ordered = indexes.first.0 <= indexes.checkpointed.0 + 1
             && indexes.checkpointed <= indexes.applied
@@ -238,13 +243,13 @@ impl Logs {
 
     /// The last observed commit index of `node_index`.
     #[must_use]
-    pub fn committed(&self, node_index: usize) -> Index {
+    pub(crate) fn committed(&self, node_index: usize) -> Index {
         self.indexes[node_index].committed
     }
 
     /// Records the commit index of `node_index` in `term`, and adds newly committed entries to the
     /// ledger, which its log must match (R7). `entry` looks those up in that log.
-    pub fn on_commit<'a>(
+    pub(crate) fn on_commit<'a>(
         &self,
         now: Time,
         node_index: usize,
@@ -289,7 +294,7 @@ impl Logs {
 
     /// R14: a WAL write that begins with `first` does not overwrite an entry with itself, which
     /// discards the entries after it. `existing_term` is the term previously written at that index.
-    pub fn check_overwrite(
+    pub(crate) fn check_overwrite(
         &mut self,
         node_index: usize,
         first: LogId,
@@ -342,7 +347,7 @@ fn chain_of(id: LogId, ledger: &Ledger) -> Option<u128> {
 
 /// R12: after a restart or a snapshot, `node_index` uses the ledger's latest configuration through
 /// `start`, or else the initial one.
-pub fn check_configuration(
+pub(crate) fn check_configuration(
     node_index: usize,
     active: &Configuration,
     initial_members: &Configuration,

@@ -44,7 +44,7 @@ pub use operations::Operations;
 use crate::check::Violation;
 
 /// How many members there are.
-pub const MEMBERS: usize = 3;
+pub(crate) const MEMBERS: usize = 3;
 
 /// The bounds of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,12 +137,6 @@ pub struct Failure {
     pub steps: usize,
     /// A description of the events and the members' outputs.
     pub lines: Vec<String>,
-}
-
-/// Explores all states within `budget`, stopping at the first violation.
-#[must_use]
-pub fn search(budget: Budget) -> Report {
-    search_within(budget.into())
 }
 
 /// Explores all states within `bounds`, stopping at the first violation.

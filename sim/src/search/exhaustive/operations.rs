@@ -28,14 +28,8 @@ pub(super) enum Request {
 impl Operations {
     /// The number of operations.
     #[must_use]
-    pub fn len(&self) -> u8 {
+    pub(crate) fn len(&self) -> u8 {
         u8::try_from(self.0.len()).expect("parsing limits the length")
-    }
-
-    /// Whether there are no operations.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
     }
 
     pub(super) fn changes_members(&self) -> bool {

@@ -530,8 +530,7 @@ impl Search {
     fn checks(&self, is_enabled: bool) -> Checks {
         let initial_members = self.cluster.bootstrap.configuration();
         let (ids, config) = (self.cluster.nodes.to_vec(), self.cluster.config.clone());
-        let mut checks =
-            Checks::with_nodes(is_enabled, initial_members, ids, CLOCK_TOLERANCE, config);
+        let mut checks = Checks::new(is_enabled, initial_members, ids, CLOCK_TOLERANCE, config);
         checks.disable_counters();
         checks
     }

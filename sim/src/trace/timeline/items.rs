@@ -31,7 +31,7 @@ pub struct Message {
 }
 
 /// The names of the message kinds.
-pub const MESSAGE_KINDS: [&str; 13] = [
+pub(crate) const MESSAGE_KINDS: [&str; 13] = [
     "pre-vote",
     "pre-vote reply",
     "vote",
@@ -48,7 +48,7 @@ pub const MESSAGE_KINDS: [&str; 13] = [
 ];
 
 /// The kind of an append without entries.
-pub const HEARTBEAT: u8 = 12;
+pub(crate) const HEARTBEAT: u8 = 12;
 
 /// A node's Raft role or process state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub struct Standing {
 impl Standing {
     /// The state of a node without a term, vote or leader, because it is down or recovering.
     #[must_use]
-    pub const fn without(part: Part) -> Self {
+    pub(crate) const fn without(part: Part) -> Self {
         Self {
             part,
             term: 0,
@@ -184,7 +184,7 @@ pub struct Band {
 }
 
 /// Identifies a band by fault, node and start time.
-pub type BandName = (Fault, usize, Time);
+pub(crate) type BandName = (Fault, usize, Time);
 
 /// What a mark on a lane stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

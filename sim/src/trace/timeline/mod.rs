@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use quorate_core::{LogId, NodeId, raft};
 
 pub use items::{
-    Band, BandName, Change, HEARTBEAT, Job, MESSAGE_KINDS, Mark, Message, Notice, Operation,
-    Outcome, Part, Progress, Sign, Standing, Transfer, Try, Writing,
+    Band, Change, Job, Mark, Message, Notice, Operation, Outcome, Part, Progress, Sign, Standing,
+    Transfer, Try, Writing,
 };
+pub(crate) use items::{BandName, HEARTBEAT, MESSAGE_KINDS};
 pub use ring::Ring;
 
 use crate::env::clock::Time;
@@ -106,7 +107,7 @@ pub(crate) struct ActiveTransfer {
 impl Timeline {
     /// Creates a timeline that records `span`.
     #[must_use]
-    pub fn of(span: Span) -> Self {
+    pub(crate) fn of(span: Span) -> Self {
         Self::On(Box::new(Recording {
             span,
             ..Recording::default()
@@ -115,12 +116,12 @@ impl Timeline {
 
     /// Whether recording is enabled.
     #[must_use]
-    pub const fn is_on(&self) -> bool {
+    pub(crate) const fn is_on(&self) -> bool {
         matches!(self, Self::On(_))
     }
 
     /// Records that `event` is about to be handled.
-    pub fn begin_event(&mut self, now: Time, step: u64, event: &Event) {
+    pub(crate) fn begin_event(&mut self, now: Time, step: u64, event: &Event) {
         if let Self::On(recording) = self {
             (recording.now, recording.step) = (now, step);
             recording.event = Some(event.clone());
@@ -128,7 +129,7 @@ impl Timeline {
     }
 
     /// Records a message before it is checked, so that it is shown if sending it is a violation.
-    pub fn record_outgoing(&mut self, from: usize, to: NodeId, message: &raft::Message) {
+    pub(crate) fn record_outgoing(&mut self, from: usize, to: NodeId, message: &raft::Message) {
         if let Self::On(recording) = self {
             recording.outgoing = Some((from, to, message.clone()));
         }
@@ -136,7 +137,7 @@ impl Timeline {
 
     /// The recording, if enabled.
     #[must_use]
-    pub fn recording(&mut self) -> Option<&mut Recording> {
+    pub(crate) fn recording(&mut self) -> Option<&mut Recording> {
         match self {
             Self::Off => None,
             Self::On(recording) => Some(recording),
@@ -145,7 +146,7 @@ impl Timeline {
 
     /// Whether the run should continue, which it does until the recorded span ends.
     #[must_use]
-    pub fn continues_at(&self, now: Time) -> bool {
+    pub(crate) fn continues_at(&self, now: Time) -> bool {
         match self {
             Self::Off => true,
             Self::On(recording) => now <= recording.span.to,

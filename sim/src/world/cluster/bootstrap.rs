@@ -52,7 +52,7 @@ const ID: &str = "bootstrap";
 ///
 /// `intensities` gives each fault a strength from 0 to 100. That of the fault that restores old
 /// disks sets the share of clusters in which this may happen: 80% at full strength.
-pub fn simulate(
+pub(crate) fn simulate(
     seed: Seed,
     intensities: &Intensities,
     marks: &mut Marks,
@@ -84,7 +84,7 @@ pub fn simulate(
 
 /// Statistics of the bootstrap simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BootstrapStats {
+pub(crate) struct BootstrapStats {
     /// The number of events.
     pub events: u64,
     /// The number of clusters in which an old disk was restored after a wipe.

@@ -67,7 +67,7 @@ impl Heal {
                     && slices.any(|it| cluster.storages.is_slice_hit(node_index, it.id))
             };
             let (streams, model) = (&cluster.checks.streams, &cluster.checks.model);
-            let lagging = streams.find_lagging_unless(model, may_fail_again);
+            let lagging = streams.find_lagging(model, may_fail_again);
             liveness::check_watches_caught_up(lagging)?;
             for node_index in cluster.nodes.running() {
                 cluster.check_idle_member(node_index, &self.healthy)?;
