@@ -50,7 +50,7 @@ pub struct ClusterOptions {
     /// The highest format that this member may activate. Only tests, which need data of the old
     /// formats, set it below [`ClusterFormat::MIN`].
     pub format_max: ClusterFormat,
-    /// Fresh random bytes, which become the cluster secret if this member leads before there is one.
+    /// Fresh random bytes, which become the cluster secret if this member has to create it.
     pub secret: ClusterSecret,
     /// Required unless this is one of the initial members.
     pub ticket: Option<JoinTicket>,
