@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError as ResponseError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
-use hickory_resolver::proto::rr::{Name, RData};
+use hickory_resolver::proto::rr::RData;
 use hickory_resolver::{ResolverBuilder, TokioResolver};
 use tokio::time::timeout;
 
@@ -144,6 +144,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
+    use hickory_resolver::proto::rr::Name;
     use tokio::net::UdpSocket;
 
     use super::*;
