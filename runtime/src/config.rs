@@ -42,9 +42,9 @@ pub struct Options {
     pub cluster_format: ClusterFormat,
     /// `--leader-priority`: leadership moves to the healthy member for which this is highest.
     pub leader_priority: u16,
-    /// Whether the member starts comparing its state hash with its peers' once it has caught up.
-    /// The server turns this off, and starts the comparisons later in its own startup.
-    pub starts_hash_checks: bool,
+    /// Whether the member, once it has caught up, proposes the default history limits and starts
+    /// comparing its state hash with its peers'. The server turns this off, and does both itself.
+    pub completes_start: bool,
 
     /// The UDP addresses to listen on for peers. The only member of a cluster does not open them.
     pub peer_listen: Vec<SocketAddr>,
@@ -131,7 +131,7 @@ impl Options {
             permit: Permit::Unneeded,
             cluster_format: ClusterFormat::MAX,
             leader_priority: 0,
-            starts_hash_checks: true,
+            completes_start: true,
             peer_listen: Vec::new(),
             peer_tls: PeerTls::SelfMade,
             peer_tls_options: PeerTlsOptions::default(),

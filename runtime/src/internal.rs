@@ -1,5 +1,6 @@
 //! What only quorate's own programs need. Any release may change it.
 
+pub use crate::history_limits::HistoryLimits;
 pub use crate::mailbox::LazyRead;
 pub use crate::mailbox::unread::UnreadMeter;
 pub use crate::metrics::{CONTENT_TYPE, encode as encode_metrics};

@@ -76,6 +76,7 @@
 //! |---|---|
 //! | `internal` | Exports what only quorate's own programs need; not a stable API |
 //! | `lifecycle`, `prepare` | Startup and shutdown |
+//! | `history_limits` | Chooses the limits on history that a member proposes |
 //! | `inspection` | Gathers the facts from which core decides how to start |
 //! | `node`, `driver` | The public handle; the event loop that owns the replica |
 //! | `cluster`, `workers` | Bootstrap, joining and peers; the WAL, checkpoint and history threads |
@@ -91,6 +92,7 @@ mod cluster;
 mod config;
 mod driver;
 mod error;
+mod history_limits;
 mod identity;
 mod inspection;
 #[doc(hidden)]

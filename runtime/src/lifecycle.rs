@@ -14,6 +14,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::membership::ClusterOptions;
 use quorate_core::snapshot::TransferLimits;
 use quorate_core::space::{MergePolicy, SpaceLimits};
+use quorate_core::store::{Command, Operation};
 use quorate_core::{Replica, RequestError};
 use quorate_storage::disk::Disk;
 use quorate_storage::os::Os;
@@ -27,6 +28,7 @@ use crate::cluster::Peers;
 use crate::config::Options;
 use crate::driver::{Driver, STOP_TIMEOUT, Stopped, policy};
 use crate::error::{StartError, StopError};
+use crate::history_limits::HistoryLimits;
 use crate::identity::{Identity, cluster_secret};
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::recovered_auth::RecoveredAuth;
@@ -79,7 +81,11 @@ pub(crate) async fn start_in(options: Options, disk: Disk) -> Result<(Node, Runn
     let inbox = Arc::new(Inbox::new(options.inbox_max));
     let (ended, end) = oneshot::channel();
     let (started, start) = oneshot::channel();
-    let (path, starts_hash_checks) = (options.data_dir.clone(), options.starts_hash_checks);
+    let (path, completes_start) = (options.data_dir.clone(), options.completes_start);
+    let limits = HistoryLimits {
+        compaction: options.auto_compaction,
+        ..HistoryLimits::default()
+    };
     let member = {
         let inbox = Arc::clone(&inbox);
         // Peer traffic gets its own thread and runtime, unless the caller's is to be used.
@@ -107,20 +113,34 @@ pub(crate) async fn start_in(options: Options, disk: Disk) -> Result<(Node, Runn
         .map_err(|e| StartError::io("start a thread for", &path, e))?;
     let started = start.await;
     let node = started.expect("the member's thread reports the result of startup")?;
-    if starts_hash_checks {
-        tokio::spawn(check_hashes_when_caught_up(node.clone()));
+    if completes_start {
+        tokio::spawn(complete_start(node.clone(), limits));
     }
     Ok((node, running))
 }
 
-async fn check_hashes_when_caught_up(node: Node) {
+/// Retries until there is a leader. See [`Options::completes_start`].
+async fn complete_start(node: Node, limits: HistoryLimits) {
     loop {
-        match node.catch_up().await {
+        match propose_limits(&node, limits).await {
             Ok(()) => return node.check_hashes().await,
             Err(RequestError::Stopping) => return,
             Err(_) => tokio::time::sleep(CATCH_UP_PAUSE).await,
         }
     }
+}
+
+async fn propose_limits(node: &Node, limits: HistoryLimits) -> Result<(), RequestError> {
+    node.catch_up().await?;
+    if let Some(settings) = limits.to_propose(node, &node.view().await?).await? {
+        let command = Command {
+            client: None,
+            admitted: None,
+            operation: Operation::Configure(settings),
+        };
+        node.propose(command).await?;
+    }
+    Ok(())
 }
 
 /// A running member. Dropping this requests a shutdown without waiting for it.

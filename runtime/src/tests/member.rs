@@ -8,6 +8,22 @@ use super::*;
 use quorate_storage::testing::files_below;
 
 #[tokio::test]
+async fn history_has_no_age_limit_without_periodic_compaction() {
+    let scratch = Scratch::new();
+    let options = Options {
+        completes_start: true,
+        ..options(scratch.path())
+    };
+    let opened = open_with(options, DiskSpace::default()).await;
+    let (node, _running) = opened.expect("the member starts");
+    eventually("an age of more than a year", async || {
+        let age = node.view().await.ok()?.settings.history_age;
+        (age > Duration::from_secs(365 * 86_400)).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn acknowledged_writes_survive_a_stop_or_a_kill() {
     for (is_killed, rounds, writes) in [(false, 3, 30), (true, 6, 77)] {
         let (scratch, mut expected) = (Scratch::new(), Contents::new());

@@ -247,7 +247,7 @@ async fn a_member_that_waits_for_its_disk_is_not_taken_for_a_firewall() {
 #[tokio::test]
 async fn members_compare_their_state_hashes_without_a_server() {
     let [mut a, mut b] = ["a", "b"].map(Host::new);
-    (a.options.starts_hash_checks, b.options.starts_hash_checks) = (true, true);
+    (a.options.completes_start, b.options.completes_start) = (true, true);
     a.start().await;
     let _b = a.add(b).await;
     let comparisons = &a.node().metrics().hashes.comparisons;

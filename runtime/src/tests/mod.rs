@@ -37,7 +37,7 @@ fn options(directory: &FilePath) -> Options {
         memory: None,
         scales_checkpoints: false,
         // Its reads would add to the pending requests that tests count.
-        starts_hash_checks: false,
+        completes_start: false,
         wal: WalLimits {
             segment_bytes: 1 << 15,
             ready_segments: 1,

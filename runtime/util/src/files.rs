@@ -93,13 +93,16 @@ pub fn raise_limit() -> usize {
     let needs_fallback =
         cfg!(target_os = "macos") && limit.current.is_some_and(|it| it < MACOS_OPEN_MAX);
     let try_set = |current| setrlimit(Resource::Nofile, Rlimit { current, ..limit }).is_ok();
-    let in_effect = if try_set(limit.maximum) {
-        limit.maximum
-    } else if needs_fallback && try_set(Some(MACOS_OPEN_MAX)) {
-        Some(MACOS_OPEN_MAX)
-    } else {
-        limit.current
-    };
+    if !try_set(limit.maximum) && needs_fallback {
+        try_set(Some(MACOS_OPEN_MAX));
+    }
+    open_files_max()
+}
+
+/// The limit on open files that is in effect.
+#[must_use]
+pub fn open_files_max() -> usize {
+    let in_effect = getrlimit(Resource::Nofile).current;
     in_effect.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
 }
 

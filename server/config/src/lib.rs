@@ -25,7 +25,6 @@ mod flags;
 pub mod gateway;
 mod help;
 mod hints;
-mod history_age;
 mod jwt_key;
 pub mod logging;
 mod logs;

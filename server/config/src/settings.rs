@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_core::membership::{ClusterFormat, UPGRADE_ADVICE};
-use quorate_core::store::{self, backup::INDEX_MAX};
+use quorate_core::store::backup::INDEX_MAX;
 use quorate_runtime::PeerTlsOptions;
+use quorate_runtime::internal::HistoryLimits;
 use quorate_util::memory::default_quota;
 use rustls::SupportedProtocolVersion;
 
@@ -20,7 +21,7 @@ use super::tls::ClientTls;
 use super::urls::{Listen, client_urls, http_listens, listens, unreachable};
 use super::v3::{Http2Options, V3Options};
 use super::warnings::{Refusals, Warnings};
-use super::{LogOptions, TraceOptions, UsageError, history_age, memory, shared, tls, values};
+use super::{LogOptions, TraceOptions, UsageError, memory, shared, tls, values};
 
 /// The size limit for a request body. An event can hold two values of this size, and the frame
 /// limits for peers and snapshots allow for that.
@@ -223,15 +224,14 @@ impl Settings {
         self.data_dir.join("proxy/cluster")
     }
 
-    /// Applies the flags to the cluster-wide settings `known`. Unset flags keep the current value,
-    /// so that this member does not undo another member's flags.
-    pub fn history_limits(&self, known: &store::Settings) -> store::Settings {
-        let compaction = self.v3.auto_compaction;
-        store::Settings {
-            history_age: history_age::resolve(self.history_age, compaction, known.history_age),
-            history_bytes: self.history_bytes.unwrap_or(known.history_bytes),
-            history_events: self.history_events.unwrap_or(known.history_events),
-            ..known.clone()
+    /// The limits on history that the flags ask for.
+    #[must_use]
+    pub const fn history_limits(&self) -> HistoryLimits {
+        HistoryLimits {
+            age: self.history_age,
+            bytes: self.history_bytes,
+            events: self.history_events,
+            compaction: self.v3.auto_compaction,
         }
     }
 

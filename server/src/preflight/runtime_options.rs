@@ -39,7 +39,7 @@ pub(crate) fn runtime_options(settings: &Settings) -> Options {
         cluster_format: settings.cluster_format,
         leader_priority: settings.leader_priority,
         // A cluster converted from etcd must first agree on its password hashes.
-        starts_hash_checks: false,
+        completes_start: false,
         peer_listen: listen.flat_map(|one| one.addresses.clone()).collect(),
         peer_tls: settings.cluster.tls.clone(),
         peer_tls_options: settings.peer_tls.clone(),
@@ -87,7 +87,7 @@ mod tests {
         // It has no budget for clients, so it limits the number of watches.
         embedded.core.watches_max = usize::MAX;
         // The server starts them itself.
-        embedded.starts_hash_checks = false;
+        embedded.completes_start = false;
         assert_eq!(embedded, server);
     }
 }

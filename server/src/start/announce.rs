@@ -11,7 +11,6 @@ use quorate_util::task::spawn;
 use tokio::sync::oneshot;
 use tracing::{debug, info};
 
-use super::history_size;
 use crate::config::Settings;
 use crate::{etcd_swap, peer_probe};
 
@@ -46,12 +45,12 @@ async fn publish(node: Node, settings: Settings, may_serve: oneshot::Sender<()>)
             let _ = sender.send(());
         }
     };
+    // The size of history depends on this limit, which an embedding program may not have raised.
+    let _limit = raise_limit();
     let mut pause = ANNOUNCE_PAUSE;
     while let Ok(view) = node.view().await {
         let leader = view.status.leader;
-        // Raising the open file limit again changes nothing, but returns the limit.
-        let files_max = raise_limit();
-        let operation = match history_size::settings(&node, &view, &settings, files_max).await {
+        let operation = match settings.history_limits().to_propose(&node, &view).await {
             Ok(Some(limits)) => Some(Operation::Configure(limits)),
             Ok(None) => pending_announcement(&node, &view, &settings),
             Err(_) => {

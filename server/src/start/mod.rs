@@ -24,7 +24,6 @@ mod default_quota;
 mod dry_run;
 mod error;
 mod file_limit;
-mod history_size;
 mod listen;
 mod member;
 mod prepare;

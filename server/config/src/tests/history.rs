@@ -11,8 +11,10 @@ fn unset_history_flags_keep_the_cluster_wide_limits() {
         history_events: 7,
         ..store::Settings::default()
     };
-    assert_eq!(options(&[], &[]).history_limits(&known), known);
-    let given = options(&["--history-bytes=1MiB"], &[]).history_limits(&known);
+    assert_eq!(options(&[], &[]).history_limits().applied_to(&known), known);
+    let given = options(&["--history-bytes=1MiB"], &[])
+        .history_limits()
+        .applied_to(&known);
     assert_eq!((given.history_events, given.history_bytes), (7, 1 << 20));
 }
 
@@ -44,8 +46,12 @@ fn the_default_age_covers_what_compaction_keeps_and_a_flag_wins() {
         let mut known = store::Settings::default();
         for line in starts.split(';') {
             let settings = parse_line(line).unwrap();
-            known = settings.history_limits(&known);
-            assert_eq!(settings.history_limits(&known), known, "{starts}");
+            known = settings.history_limits().applied_to(&known);
+            assert_eq!(
+                settings.history_limits().applied_to(&known),
+                known,
+                "{starts}"
+            );
         }
         assert_eq!(known.history_age.as_secs(), hours * 3600, "{starts}");
     }
