@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum, value_parser};
 use quorate_benches::server::quorate_binary;
-use quorate_client::parse_duration;
 use quorate_load::{Plan, Workload};
+use quorate_util::values;
 
 use crate::sample::{Metric, Sample};
 
@@ -82,7 +82,7 @@ pub(crate) struct Settings {
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
     pub(crate) rounds: u32,
     /// Length of a run
-    #[arg(long, default_value = "1.5s", value_parser = parse_duration)]
+    #[arg(long, default_value = "1.5s", value_parser = values::duration)]
     pub(crate) duration: Duration,
     /// Requests in a run of etcd's benchmark tool
     #[arg(long, default_value_t = 15_000, value_parser = value_parser!(u64).range(1..))]
@@ -103,7 +103,7 @@ pub(crate) struct Settings {
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=50_000))]
     pub(crate) reconnect_clients: u64,
     /// The time after which those clients give up
-    #[arg(long, default_value = "2m", value_parser = parse_duration)]
+    #[arg(long, default_value = "2m", value_parser = values::duration)]
     pub(crate) reconnect_timeout: Duration,
 }
 

@@ -48,7 +48,3 @@ pub use outgoing::{Outgoing, is_discovery, is_probe};
 pub use pin::{ClusterPin, TwoClusters};
 pub use tls_fault::TlsFault;
 pub use watch::{ResumingWatch, WatchUpdate, etcd_index};
-
-pub use quorate_util::values::{
-    boolean as parse_bool, bytes as parse_bytes, duration as parse_duration,
-};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use hdrhistogram::Histogram;
-use quorate_client::{parse_bytes, parse_duration};
 use quorate_load::{Api, Generator, Plan, RateSearch, Report, Target, Workload};
+use quorate_util::values;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
@@ -37,7 +37,7 @@ pub(crate) struct Bench {
     #[arg(long, default_value_t = 4)]
     connections: usize,
     /// Stop after this time [default: 10s, unless --requests is given]
-    #[arg(long, value_parser = parse_duration)]
+    #[arg(long, value_parser = values::duration)]
     duration: Option<Duration>,
     /// Stop after this many requests
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
@@ -56,10 +56,10 @@ pub(crate) struct Bench {
     nodes: Option<u32>,
     /// In the kubernetes workload, read pages at the rate of one full list in this time [default:
     /// list one resource after another, a second apart]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     list_interval: Option<Duration>,
     /// Size of each value
-    #[arg(long, default_value = "256", value_name = "BYTES", value_parser = parse_bytes)]
+    #[arg(long, default_value = "256", value_name = "BYTES", value_parser = values::bytes)]
     value_size: u64,
     /// Keys per page of a v3 range; 0 for all
     #[arg(long, default_value_t = 500)]

@@ -7,13 +7,13 @@ use futures_util::future::{join, join_all};
 use http::StatusCode;
 use quorate_backup::archive::{self, Location, Point, Restored};
 use quorate_backup::feed::{APPLIED, CURRENT_AT, Mark, now_ms, parse_position, position_text};
-use quorate_client::parse_bytes;
 use quorate_core::raft::Payload;
 use quorate_health::findings::{
     Advice, Archive, Finding, Fix, Lag, RestoreTest, Severity, Survey, Timeline, advertised_urls,
     assess, notes, own_tls_files, tolerance,
 };
 use quorate_storage::log_batch::LogBatch;
+use quorate_util::values;
 use serde_json::json;
 
 use crate::archive_flags::ReadOptions;
@@ -34,7 +34,7 @@ pub(crate) struct Doctor {
     #[arg(long)]
     strict: bool,
     /// Report disks with less free space [default: 10% of the disk, from 128MiB to 4GiB]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
     min_free_disk: Option<u64>,
     /// Compare the members with this continuous backup, and test that it restores
     #[arg(long, value_name = "URL")]

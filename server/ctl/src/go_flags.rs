@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 
 use clap::{Arg, Command};
-use quorate_client::parse_bool;
+use quorate_util::values;
 
 pub(crate) fn normalize(
     mut root: Command,
@@ -39,7 +39,7 @@ pub(crate) fn normalize(
             result.push(rewritten);
             continue;
         }
-        match value.map_or(Ok(true), parse_bool) {
+        match value.map_or(Ok(true), values::boolean) {
             Ok(true) => result.push(rewritten),
             Ok(false) => {}
             // clap reports it.

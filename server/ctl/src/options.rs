@@ -15,11 +15,10 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Uri};
 use quorate_client::headers::CLUSTER_ID;
 use quorate_client::v3::{self, Login};
-use quorate_client::{
-    ClusterPin, Failover, GrpcSettings, Outgoing, Trust, parse_bool, parse_duration,
-};
+use quorate_client::{ClusterPin, Failover, GrpcSettings, Outgoing, Trust};
 use quorate_config::dns::Dns;
 use quorate_util::endpoint::{Endpoint, has_scheme, uses_tls};
+use quorate_util::values;
 use serde::Serialize;
 
 use crate::error::{Error, Result, exit};
@@ -180,8 +179,9 @@ impl Options {
             discovery_srv: text(self.discovery_srv, "DISCOVERY_SRV"),
             discovery_srv_name: text(self.discovery_srv_name, "DISCOVERY_SRV_NAME"),
             insecure_discovery: self.insecure_discovery
-                || insecure.is_some_and(|value| parse_bool(&value) != Ok(false)),
-            http3: self.http3 || variable("HTTP3").is_some_and(|on| parse_bool(&on) != Ok(false)),
+                || insecure.is_some_and(|value| values::boolean(&value) != Ok(false)),
+            http3: self.http3
+                || variable("HTTP3").is_some_and(|on| values::boolean(&on) != Ok(false)),
             ca_file: path(self.ca_file, "CA_FILE").or_else(|| v3_path("CACERT")),
             cert_file: path(self.cert_file, "CERT_FILE").or_else(|| v3_path("CERT")),
             key_file: path(self.key_file, "KEY_FILE").or_else(|| v3_path("KEY")),
@@ -466,7 +466,7 @@ pub(crate) fn variable(name: &str) -> Option<String> {
 }
 
 pub(crate) fn parse_timeout(text: &str) -> std::result::Result<Duration, String> {
-    let duration = parse_duration(text)?;
+    let duration = values::duration(text)?;
     Ok(if duration.is_zero() {
         TIMEOUT_MAX
     } else {

@@ -109,7 +109,7 @@ async fn preview(client: &Client, revision: &str) -> Result<Preview> {
     let request = Request::get(PATH).query("revision", revision);
     let response = client.send(request).await?;
     if response.status == StatusCode::NOT_FOUND {
-        let message = "this server cannot purge; upgrade all members to a release that can";
+        let message = "this server cannot purge; that needs quorate 0.6.0 or later";
         return Err(Error::new(message).with_exit(exit::REQUEST_FAILED));
     }
     response.json()

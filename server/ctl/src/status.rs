@@ -44,7 +44,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
     } else {
         let rows: Vec<_> = reports.iter().map(|report| row(&survey, report)).collect();
         // The last column is left out unless a member has a leader priority.
-        let has_priority = survey.running().any(|(_, it)| it.leader_priority > Some(0));
+        let has_priority = survey.running().any(|(_, it)| it.leader_priority > 0);
         let columns = HEADINGS.len() - usize::from(!has_priority);
         output::table(&HEADINGS[..columns], &rows);
         outln!("");
@@ -111,7 +111,7 @@ fn row(survey: &Survey, report: &Report) -> Vec<String> {
             },
             format!("{}/{}", status.format, status.format_max),
             status.version.clone(),
-            (status.leader_priority).map_or_else(unknown, |it| it.to_string()),
+            status.leader_priority.to_string(),
         ]);
     }
     row

@@ -218,6 +218,8 @@ async fn probe(client: &Client, url: &str, id: &str, depth: Depth) -> Result<Sta
                 error: format!("{url} leads to a different member, {}", status.id),
                 tls_fix: None,
             },
+            // The defaults of its missing fields would look healthy.
+            Ok(status) if status.roles.is_none() => State::Unsupported,
             Ok(status) if depth == Depth::Status => State::Running {
                 status,
                 not_ready: None,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::parse_bool;
+use quorate_util::values;
 
 use crate::options::{Options, parse_timeout, variable};
 
@@ -15,7 +15,7 @@ pub(crate) const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 pub(crate) struct V3Flags {
     #[arg(long, global = true, hide = true)]
     insecure_skip_tls_verify: bool,
-    #[arg(long, global = true, hide = true, value_parser = parse_bool)]
+    #[arg(long, global = true, hide = true, value_parser = values::boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     insecure_transport: Option<bool>,
     #[arg(long, global = true, hide = true)]
@@ -35,7 +35,7 @@ impl V3Flags {
     /// variable is ignored, because earlier releases did not read it for these commands.
     pub(crate) fn apply(self, options: &mut Options, reads_variables: bool) {
         let text = |name| variable(name).filter(|_| reads_variables);
-        let switch = |name| parse_bool(&text(name)?).ok();
+        let switch = |name| values::boolean(&text(name)?).ok();
         let time = |flag: Option<Duration>, name| flag.or_else(|| parse_timeout(&text(name)?).ok());
         options.grpc.skips_verification =
             self.insecure_skip_tls_verify || switch("INSECURE_SKIP_TLS_VERIFY") == Some(true);

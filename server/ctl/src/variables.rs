@@ -3,8 +3,8 @@
 
 use std::env;
 
-use quorate_client::parse_bool;
 use quorate_config::ambiguous::closest;
+use quorate_util::values;
 
 use crate::error::{Error, Result};
 use crate::options::{VARIABLES, variable};
@@ -51,7 +51,7 @@ pub(crate) fn problems(purpose: Purpose) -> Vec<String> {
             warn_escaped([format!("ignoring the unknown variable {name}: {fix}")]);
         }
     }
-    if variable("INSECURE_DISCOVERY").is_some_and(|it| parse_bool(&it).is_err()) {
+    if variable("INSECURE_DISCOVERY").is_some_and(|it| values::boolean(&it).is_err()) {
         problems.push(
             "QUORATECTL_INSECURE_DISCOVERY or ETCDCTL_INSECURE_DISCOVERY is not a boolean; set it \
              to true or false"

@@ -105,7 +105,7 @@ fn summarize(frame: &Frame) -> Summary {
         cores: share(vitals.cpu_time),
         saturation: share(vitals.busy_time).map(|share| share.min(1.0)),
         round_trips_ms: round_trips.collect(),
-        failed: Some(frame.failed as f64 / frame.seconds()),
+        failed: frame.failed as f64 / frame.seconds(),
         ..Summary::default()
     }
 }

@@ -190,16 +190,3 @@ scenario('shows times, and undoes to one as a restricted user', async ({ page, d
   await ui.open('history?dir=/');
   await ui.sees('You cannot read every key');
 });
-
-scenario('works on a member without the history routes', async ({ page, db, ui }) => {
-  await page.route(/\/admin\/(history|revision)/, async route =>
-    route.fulfill({ response: await route.fetch({ url: `${db.url}/admin/missing` }) }));
-  await db.put('/app/key', 'stored');
-  await ui.open('history?key=/app/key');
-  await ui.sees('stored', ui.region('Versions'));
-  await ui.open('history?dir=/app/');
-  await ui.sees('This member cannot list the changes of a directory');
-  await ui.sees('stored', ui.region('Events'));
-  assert.doesNotMatch(await page.innerText('main'), /Undo|\d\d:\d\d/);
-  await page.unrouteAll({ behavior: 'wait' });
-});

@@ -8,10 +8,10 @@ use std::time::Duration;
 use clap::Args;
 use quorate_backup::archive::writer::{self, Clock, Settings, Status};
 use quorate_backup::archive::{Archive, Location, is_s3_configured, time_text};
-use quorate_client::parse_duration;
 use quorate_config::logging;
 use quorate_config::{LogFormat, LogOptions, ambiguous};
 use quorate_util::endpoint::has_scheme;
+use quorate_util::values;
 use rustix::fs::Mode;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -60,7 +60,7 @@ pub(super) struct Run {
     full_interval: Written,
     /// How far back every point stays restorable, with a unit, as in 30d; 0 deletes nothing
     #[arg(long, value_name = "TIME", default_value = "168h")]
-    #[arg(value_parser = Written::with(parse_duration))]
+    #[arg(value_parser = Written::with(values::duration))]
     #[arg(env = "QUORATECTL_BACKUP_RETENTION")]
     retention: Written,
     /// Serve /metrics on this address, such as 127.0.0.1:2382
@@ -90,7 +90,7 @@ impl Written {
 
 fn period(text: &str) -> Parsed<Duration> {
     let allowed = Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
-    let period = Some(parse_duration(text)?).filter(|it| allowed.contains(it));
+    let period = Some(values::duration(text)?).filter(|it| allowed.contains(it));
     period.ok_or_else(|| "expected a time from 10ms to 8760h".to_owned())
 }
 

@@ -80,9 +80,6 @@ struct Page {
     next: Option<String>,
     #[serde(default)]
     events: Vec<Change>,
-    /// Confirms that the page lists changes to v2 TTLs. An older member leaves it out.
-    #[serde(default)]
-    directories: bool,
 }
 
 pub(crate) struct Pages<'a> {
@@ -94,8 +91,7 @@ pub(crate) struct Pages<'a> {
     /// The last revision to read. The first page lowers it to the current one.
     pub(crate) to: i64,
     pub(crate) has_values: bool,
-    /// Whether to list changes to v2 TTLs instead of changes to keys. If the member is too old to
-    /// list them, this is reset to false and the listing ends.
+    /// Whether to list changes to v2 TTLs instead of changes to keys.
     pub(crate) lists_directories: bool,
     pub(crate) current: Option<i64>,
 }
@@ -143,10 +139,6 @@ impl<'a> Pages<'a> {
             return Ok(Next::Gap(response.error()));
         }
         let page: Page = response.json()?;
-        if self.lists_directories && !page.directories {
-            self.lists_directories = false;
-            return Ok(Next::End);
-        }
         self.to = self.to.min(page.revision);
         self.current = Some(page.revision);
         self.is_finished = page.next.is_none();
@@ -159,7 +151,7 @@ pub(super) async fn send(client: &Client, request: Request) -> Result<Response> 
     let response = client.send(request).await?;
     let problem = match response.status {
         StatusCode::NOT_FOUND => {
-            "the server does not list its history; upgrade all members, or use `undo --from FILE`"
+            "the server does not list its history; connect to quorate, or use `undo --from FILE`"
         }
         StatusCode::UNAUTHORIZED => {
             "permission denied: pass --user for a user who may read every key that starts with \

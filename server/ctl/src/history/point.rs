@@ -1,7 +1,7 @@
 //! A point in history as the user names it: a revision, a time, or a duration before now.
 
-use quorate_client::parse_duration;
 use quorate_util::dates::parse_time;
+use quorate_util::values;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -22,7 +22,7 @@ impl Point {
             let invalid = || format!("a revision is from 1 to {}", i64::MAX);
             return revision.map(Self::Revision).ok_or_else(invalid);
         }
-        match (parse_time(text), parse_duration(text)) {
+        match (parse_time(text), values::duration(text)) {
             (Some(unix_ms), _) => Ok(Self::Time(unix_ms.max(0))),
             (_, Ok(age)) => Ok(Self::Ago(age.as_millis().try_into().unwrap_or(i64::MAX))),
             (None, Err(_)) => Err(

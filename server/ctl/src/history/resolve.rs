@@ -119,9 +119,7 @@ impl<'a> Resolver<'a> {
 async fn leader_time(client: &Client) -> Result<Option<i64>> {
     let request = || Request::get("/admin/revision").query("at", "now");
     let response = send(client, request()).await?;
-    if response.status == StatusCode::BAD_REQUEST {
-        errln!("Warning: this member's version does not detect ambiguous times; upgrade it");
-    } else if let Some(time_ms) = response.json::<Found>()?.time_ms {
+    if let Some(time_ms) = response.json::<Found>()?.time_ms {
         return Ok(Some(time_ms));
     }
     let urls = client.all_urls().await;

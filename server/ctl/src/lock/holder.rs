@@ -8,7 +8,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use quorate_client::parse_duration;
+use quorate_util::values;
 use rustix::process::Signal;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
@@ -28,7 +28,7 @@ pub(crate) struct Limits {
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(1..))]
     ttl: u32,
     /// Give up after waiting this long; 0 tries once [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     wait: Option<Duration>,
     /// Let the command read from the terminal; its own children are then not stopped
     #[arg(long)]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clap::{Args, value_parser};
-use quorate_client::parse_duration;
+use quorate_util::values;
 use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use time::Duration;
@@ -80,7 +80,7 @@ fn host(text: &str) -> std::result::Result<String, String> {
 
 fn lifetime_seconds(text: &str) -> std::result::Result<u32, String> {
     // A bare number would be seconds, and `6m` minutes, where people mean days and months.
-    let (duration, range) = (parse_duration(text)?, Duration::HOUR..AUTHORITY_LIFETIME);
+    let (duration, range) = (values::duration(text)?, Duration::HOUR..AUTHORITY_LIFETIME);
     let seconds = u32::try_from(duration.as_secs()).ok();
     let is_valid = range.contains(&duration) && text.ends_with(char::is_alphabetic);
     let expected = "expected a time with a unit, such as 90d: at least 1h, and less than the 3650d \

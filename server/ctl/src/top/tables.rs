@@ -186,16 +186,15 @@ pub(super) fn summary(cluster: &Cluster, ago: u64) -> String {
     } else {
         format!("{ago} s ago")
     };
-    let health = leader_and_errors(cluster).unwrap_or_default();
-    format!("{seconds:.0} s until {end}. {leases}. Refused: {refusals}.{health}")
+    let health = leader_and_errors(cluster);
+    format!("{seconds:.0} s until {end}. {leases}. Refused: {refusals}. {health}")
 }
 
-/// `None` if a member is too old to report them.
-fn leader_and_errors(cluster: &Cluster) -> Option<String> {
+fn leader_and_errors(cluster: &Cluster) -> String {
     let (mut leader, mut failed, mut calls) = ("none", 0.0, 0.0);
     for member in &cluster.members {
         if let Some(summary) = &member.summary {
-            failed += summary.failed? + summary.total.denied;
+            failed += summary.failed + summary.total.denied;
             calls += summary.total.calls;
             if summary.is_leader {
                 leader = &member.name;
@@ -207,11 +206,11 @@ fn leader_and_errors(cluster: &Cluster) -> Option<String> {
     } else {
         0.0
     };
-    Some(format!(
-        " Leader: {}. Errors: {:.1}%.",
+    format!(
+        "Leader: {}. Errors: {:.1}%.",
         printable(leader),
         share * 100.0
-    ))
+    )
 }
 
 /// The method, the key and the client, as far as the row has them, with two spaces in between.

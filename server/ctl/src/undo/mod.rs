@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use quorate_backup::archive;
-use quorate_client::parse_duration;
 use quorate_client::v3::{self};
 use quorate_util::endpoint::has_scheme;
+use quorate_util::values;
 
 use crate::archive_flags::ReadOptions;
 use crate::atomic_file::in_file;
@@ -70,7 +70,7 @@ pub(crate) struct Undo {
     include_locks: bool,
     /// How long after the writes to check that no restored key was deleted again [default: 2s; 5s
     /// for Kubernetes objects, or 15s if kube-controller-manager is running]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     settle: Option<Duration>,
     /// List what differs, and write nothing
     #[arg(long)]

@@ -19,7 +19,7 @@ use crate::history::filter::KeyFilter;
 use crate::history::pages::{Change, KeyValue, Kind, Next, Pages};
 use crate::history::point::now_ms;
 use crate::history::resolve::Resolved;
-use crate::output::{self, errln};
+use crate::output;
 
 pub(super) struct Comparison {
     pub(super) differences: Differences,
@@ -166,12 +166,6 @@ async fn ttl_changes(
             let entry = found.entry(change.kv.key.clone());
             entry.or_insert((change, false)).1 = has_ttl;
         }
-    }
-    if !pages.lists_directories {
-        errln!(
-            "Warning: this member's version does not list the TTLs of v2 directories, so keys that \
-             expired with one would come back for good; check the list, or upgrade it"
-        );
     }
     Ok(found)
 }

@@ -1,11 +1,11 @@
 //! `user`, `role` and `auth` through the v3 API, with etcdctl's arguments and output.
 
 use clap::Subcommand;
-use quorate_client::parse_bool;
 use quorate_client::v3::{Client, ErrorKind, KeyRange, Rpc};
 use quorate_core::store::Auth;
 use quorate_proto as pb;
 use quorate_proto::permission::Type;
+use quorate_util::values;
 use serde_json::json;
 
 use super::context::Context;
@@ -56,7 +56,7 @@ pub(super) enum UserCommand {
 #[derive(clap::Args)]
 pub(super) struct Prompt {
     /// With `=false`, read the password from standard input once, without prompts
-    #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(long, value_name = "BOOL", value_parser = values::boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     interactive: Option<bool>,
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use clap::{Args, Subcommand};
-use quorate_client::parse_duration;
 use quorate_client::v3::KeyRange;
 use quorate_load::{Api, Generator, Plan, Report, Target, Workload};
 use quorate_proto as pb;
+use quorate_util::values;
 use serde_json::json;
 use tokio::runtime::Handle;
 
@@ -35,7 +35,7 @@ pub(super) enum Command {
         #[arg(long, default_value = "/etcdctl-check-perf/")]
         prefix: String,
         /// How long to write
-        #[arg(long, default_value = "1m", value_parser = parse_duration)]
+        #[arg(long, default_value = "1m", value_parser = values::duration)]
         duration: Duration,
         #[command(flatten)]
         flags: Flags,

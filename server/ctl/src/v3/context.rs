@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::parse_bool;
 use quorate_client::v3::{Client, Rpc};
 use quorate_util::endpoint::Endpoint;
+use quorate_util::values;
 use serde::Serialize;
 
 use super::print::{Format, Printer};
@@ -35,7 +35,7 @@ pub(super) struct Globals {
     #[arg(long, global = true, value_name = "NAME")]
     discovery_srv_name: Option<String>,
     /// Accept SRV records without TLS, or with hosts outside the domain [default: true]
-    #[arg(long, global = true, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(long, global = true, value_name = "BOOL", value_parser = values::boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     insecure_discovery: Option<bool>,
     /// Output format of v3 commands: simple, json, fields, table or protobuf
@@ -60,7 +60,7 @@ pub(super) struct Globals {
     #[arg(value_parser = path_or_empty())]
     pub(super) key_file: Option<PathBuf>,
     /// Reach HOST:PORT without TLS in v3, unless a TLS flag is given [default: true]
-    #[arg(long, global = true, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(long, global = true, value_name = "BOOL", value_parser = values::boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) insecure_transport: Option<bool>,
     /// Accept any server certificate in v3; only for tests
@@ -119,7 +119,7 @@ pub(super) struct Context {
 impl Globals {
     pub(super) fn with_environment(self) -> Result<Self> {
         let switch = |flag: bool, name| -> Result<bool> {
-            Ok(flag || parsed(None, name, parse_bool)? == Some(true))
+            Ok(flag || parsed(None, name, values::boolean)? == Some(true))
         };
         let text = |flag: Option<String>, names: &[&str]| {
             let flag = flag.filter(|value| !value.is_empty());
@@ -134,13 +134,21 @@ impl Globals {
             endpoints: Vec::from_iter(text(endpoints, &["ENDPOINTS", "ENDPOINT", "PEERS"])),
             discovery_srv: text(self.discovery_srv, &["DISCOVERY_SRV"]),
             discovery_srv_name: text(self.discovery_srv_name, &["DISCOVERY_SRV_NAME"]),
-            insecure_discovery: parsed(self.insecure_discovery, "INSECURE_DISCOVERY", parse_bool)?,
+            insecure_discovery: parsed(
+                self.insecure_discovery,
+                "INSECURE_DISCOVERY",
+                values::boolean,
+            )?,
             write_out: text(self.write_out, &["WRITE_OUT"]),
             hex: switch(self.hex, "HEX")?,
             ca_file: path(self.ca_file, &["CACERT", "CA_FILE"]),
             cert_file: path(self.cert_file, &["CERT", "CERT_FILE"]),
             key_file: path(self.key_file, &["KEY", "KEY_FILE"]),
-            insecure_transport: parsed(self.insecure_transport, "INSECURE_TRANSPORT", parse_bool)?,
+            insecure_transport: parsed(
+                self.insecure_transport,
+                "INSECURE_TRANSPORT",
+                values::boolean,
+            )?,
             insecure_skip_tls_verify: switch(
                 self.insecure_skip_tls_verify,
                 "INSECURE_SKIP_TLS_VERIFY",

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_client::parse_bool;
 use quorate_client::v3::{Client, KeyRange, Scan, Watch, put_request};
 use quorate_proto as pb;
 use quorate_proto::event::EventType;
+use quorate_util::values;
 
 use super::context::{Context, Globals};
 use super::watch::cancel_reason;
@@ -47,7 +47,7 @@ pub(super) struct MakeMirror {
     #[arg(long, value_name = "FILE")]
     dest_key: Option<PathBuf>,
     /// Reach the destination without TLS, unless a TLS flag is given [default: true]
-    #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(long, value_name = "BOOL", value_parser = values::boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     dest_insecure_transport: Option<bool>,
     /// Credentials for the destination

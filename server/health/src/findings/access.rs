@@ -25,20 +25,9 @@ pub(super) fn check(survey: &Survey) -> Option<Finding> {
 /// they are required everywhere, this does not advise enabling authentication, which would lock out
 /// every client whose common name is not a user.
 fn certificates(survey: &Survey) -> Finding {
-    let members = |required: Option<bool>| {
-        let running = survey.running();
-        let found = running.filter(|(_, status)| status.client_certificates_required == required);
-        found.map(|(member, _)| member).collect::<Vec<_>>()
-    };
-    // An older version does not report whether it requires certificates. If it has a URL without
-    // TLS, it is certainly `open`. Otherwise it stays in `older`, as unknown.
-    let (older, open): (Vec<_>, Vec<_>) = members(None).into_iter().partition(|member| {
-        member
-            .client_urls
-            .iter()
-            .all(|url| url.starts_with("https:"))
-    });
-    if let Some(member) = members(Some(false)).iter().chain(&open).next() {
+    let mut running = survey.running();
+    let open = running.find(|(_, status)| status.client_certificates_required != Some(true));
+    if let Some((member, _)) = open {
         let cause = format!(
             "authentication is off, and {} has a client URL that needs no certificate: every \
              client that can connect may change keys and members",
@@ -49,20 +38,10 @@ fn certificates(survey: &Survey) -> Finding {
                    other clients";
         return Finding::warning("access", cause, Advice::RestrictClients.with(fix));
     }
-    match older.first() {
-        Some(member) => Finding::unknown(
-            "access",
-            format!(
-                "authentication is off, and {} does not report whether it requires certificates",
-                member.label()
-            ),
-            Advice::Upgrade.with("upgrade it to this version of quorate"),
-        ),
-        None => Finding::ok(
-            "access",
-            "clients need a certificate, which gives them full access",
-        ),
-    }
+    Finding::ok(
+        "access",
+        "clients need a certificate, which gives them full access",
+    )
 }
 
 fn guests(status: &MemberStatus) -> Finding {

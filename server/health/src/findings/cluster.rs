@@ -86,9 +86,7 @@ fn identity(survey: &Survey) -> Vec<Finding> {
 
 /// There is no finding for the opposite, because silence does not show that it has stopped.
 fn old_cluster(survey: &Survey) -> Option<Finding> {
-    let (member, status) = survey
-        .running()
-        .find(|(_, it)| it.old_cluster_runs == Some(true))?;
+    let (member, status) = survey.running().find(|(_, it)| it.old_cluster_runs)?;
     let (name, (id, _)) = (member.label(), status.forced_from.as_ref()?);
     let cause =
         format!("the old cluster still runs, or did so seconds ago: {id} has dialed {name}");
@@ -145,7 +143,7 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
         ),
         State::Unsupported => Finding::unknown(
             "member",
-            format!("{name} was not checked, because it does not serve /admin/status"),
+            format!("{name} was not checked, because it does not serve /admin/status in full"),
             Advice::Upgrade.with("upgrade it to this version of quorate"),
         ),
         State::NotQueried => lagging?,
@@ -400,7 +398,7 @@ fn leader(survey: &Survey) -> Finding {
 
 fn priorities(survey: &Survey) -> String {
     let preferred = survey.running().filter_map(|(member, status)| {
-        let priority = status.leader_priority.filter(|&it| it > 0)?;
+        let priority = Some(status.leader_priority).filter(|&it| it > 0)?;
         Some(format!(
             "; {} has leader priority {priority}",
             member.label()

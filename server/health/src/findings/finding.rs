@@ -89,7 +89,7 @@ pub struct Fix {
 }
 
 impl Fix {
-    /// The fix for a failed handshake. `advice` is that of a [`quorate_client::TlsFault`], which
+    /// The fix for a failed handshake. `advice` is that of a `quorate_client::TlsFault`, which
     /// has no other field for the cause.
     #[must_use]
     pub fn for_tls(advice: &str) -> Self {

@@ -46,7 +46,7 @@ pub(super) fn notes(survey: &Survey) -> impl Iterator<Item = Note> {
 fn recent(report: &Report, counter: Selector) -> f64 {
     let earlier = report
         .status()
-        .and_then(|it| it.counters_ten_minutes_ago.as_deref());
+        .map(|it| it.counters_ten_minutes_ago.as_str());
     let texts = report.metrics().zip(earlier).into_iter();
     texts
         .flat_map(|(now, earlier)| select(now, earlier, counter))
@@ -60,7 +60,7 @@ fn blocking_rate(report: &Report, rule: &RuleUse, refused_by_rates: f64) -> Opti
         return None;
     }
     let (earlier, id) = (
-        report.status()?.counters_ten_minutes_ago.as_ref()?,
+        &report.status()?.counters_ten_minutes_ago,
         rule.id.to_string(),
     );
     let increase = |now: u64, counter| {

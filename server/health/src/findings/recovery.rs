@@ -14,7 +14,7 @@ use super::backup::{REPAIR, age};
 use super::finding::{Advice, Finding, Fix};
 use super::survey::{Member, State, Survey};
 use super::text::duration;
-use crate::status::{MemberStatus, PeerLink};
+use crate::status::PeerLink;
 
 /// How long a write may be missing from the backup: five times its default `--interval`.
 const LAG_SECONDS_MAX: u64 = 10;
@@ -155,10 +155,6 @@ fn restore_fix(condition: &str, timeline: &str, otherwise: &str) -> Fix {
     ))
 }
 
-fn last_entry(status: &MemberStatus) -> Option<(u64, u64)> {
-    status.last_term.zip(status.last_index)
-}
-
 /// Finds a cluster that is behind its own backup. The backup process reports that to the members.
 fn lost_data(
     survey: &Survey,
@@ -167,7 +163,7 @@ fn lost_data(
 ) -> Option<Finding> {
     // The backup was listed before the members were queried, and holds only committed entries. So
     // it can end beyond the leader's log only if the cluster has lost entries.
-    let leader_last_index = survey.leader().and_then(|it| it.status()?.last_index);
+    let leader_last_index = survey.leader().and_then(|it| Some(it.status()?.last_index));
     let found = own_timeline(survey, timelines).and_then(|own| {
         let is_ahead = leader_last_index.is_some_and(|index| own.last_entry.1 > index)
             || matches!(restore, Some(RestoreTest::Diverged(_)));
@@ -332,17 +328,11 @@ fn best_copy(
     const CONDITION: &str = "start every member that still has its data, and run this again. \
                              Then, only if a majority cannot come back";
 
-    let mut ranked: Vec<(&Member, (u64, u64))> = Vec::new();
     // A member with a corrupt log cannot start with `--force-new-cluster`, so it is not ranked.
-    for (member, status) in survey.running().filter(|(_, status)| !status.repairing) {
-        let Some(entry) = last_entry(status) else {
-            let name = member.label();
-            let cause = format!("the survivors were not ranked: {name} does not report its log");
-            let fix = Advice::Upgrade.with("restart the survivors with this version of quorate");
-            return Some(Finding::unknown("recovery", cause, fix));
-        };
-        ranked.push((member, entry));
-    }
+    let intact = survey.running().filter(|(_, status)| !status.repairing);
+    let mut ranked: Vec<(&Member, (u64, u64))> = intact
+        .map(|(member, status)| (member, (status.last_term, status.last_index)))
+        .collect();
     ranked.sort_by_key(|&(_, entry)| Reverse(entry));
     let is_broken = matches!(restore, Some(RestoreTest::Failed(_)));
     let timeline = timelines.and_then(|all| Timeline::to_test(survey, all));

@@ -34,8 +34,8 @@ pub(super) fn check(survey: &Survey, report: &Report) -> Vec<Finding> {
     findings.extend(quota(name, status, report.metrics().unwrap_or_default()));
     match metrics {
         Ok(metrics) => {
-            let earlier = status.counters_ten_minutes_ago.as_deref();
-            findings.extend(fsync(name, metrics, earlier.unwrap_or_default()));
+            let earlier = &status.counters_ten_minutes_ago;
+            findings.extend(fsync(name, metrics, earlier));
             findings.extend(certificates(name, metrics, survey.now));
         }
         Err(error) => findings.push(Finding::unknown(
@@ -160,7 +160,7 @@ fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
             );
         };
         let message = format!("--{flag} of {name} expires in {}", time_left(left));
-        // 0.5.0 and earlier do not report the lifetime.
+        // Without a sample of the lifetime, the earliest warning applies.
         let mut lifetimes = samples(metrics, "quorate_certificate_lifetime_seconds");
         let lifetime = lifetimes
             .find(|&(it, _)| it == flag)

@@ -64,7 +64,7 @@ fn redial(survey: &Survey, target: &Member) -> Option<Finding> {
         link.redial_error.as_ref()?
     );
     let is_refused = link.redial_error_kind.as_deref() == Some(PeerErrorKind::Refused.as_str());
-    // Neither an older release nor the public status has settings, or tells about certificates.
+    // The public status has no settings, and does not report certificates.
     let status = survey.running().find(|(it, _)| it.id == target.id);
     let lacks_certificates =
         status.is_some_and(|(_, it)| !it.settings.is_empty() && !it.has_peer_certificates);

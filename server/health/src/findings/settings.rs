@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_client::parse_duration;
 use quorate_config::ambiguous;
+use quorate_util::values;
 
 use super::finding::{Advice, Finding, Note, Severity};
 use super::survey::{Member, Survey};
@@ -152,7 +152,7 @@ fn timeouts(survey: &Survey) -> Option<Finding> {
     let values = |flag: &'static str| {
         survey.running().filter_map(move |(member, status)| {
             Some((
-                parse_duration(status.settings.get(flag)?).ok()?,
+                values::duration(status.settings.get(flag)?).ok()?,
                 member.label(),
             ))
         })

@@ -65,7 +65,7 @@ pub enum State {
         metrics: Result<String, String>,
     },
     Unstarted,
-    /// The member runs etcd, or a version without the status route.
+    /// The member runs etcd, or an unsupported release whose status lacks what the checks read.
     Unsupported,
     Unreachable {
         error: String,

@@ -74,10 +74,10 @@ pub struct MemberStatus {
     pub name: String,
     /// The seconds since it began to serve.
     pub uptime_seconds: u64,
-    /// The term of the last entry in the log, applied or not. `None` in 0.2.0 and earlier.
-    pub last_term: Option<u64>,
+    /// The term of the last entry in the log, applied or not.
+    pub last_term: u64,
     /// The index of that entry.
-    pub last_index: Option<u64>,
+    pub last_index: u64,
     /// The IDs of the voters as of that entry.
     pub last_voters: Vec<String>,
     /// Whether the quota has raised the alarm `NOSPACE`.
@@ -86,11 +86,11 @@ pub struct MemberStatus {
     pub backup_expected: bool,
     /// A timeline of that backup with writes that this cluster lacks.
     pub lost_timeline: Option<String>,
-    /// Whether every client URL requires a certificate of the trusted CA. `None` in 0.2.0 and
-    /// earlier.
+    /// Whether every client URL requires a certificate of the trusted CA. `None` in the public
+    /// status.
     pub client_certificates_required: Option<bool>,
     /// The last minute's totals and, if requests were slow, its heaviest client and that client's
-    /// heaviest request. `None` in 0.2.0 and earlier.
+    /// heaviest request. `None` until the route adds it, since its detail depends on the reader.
     pub load: Option<Report>,
     /// The free and the total bytes of the file system of `--wal-dir`, if that is another one.
     pub wal_disk_bytes: Option<(u64, u64)>,
@@ -105,25 +105,25 @@ pub struct MemberStatus {
     pub snapshot_unreadable: bool,
     /// The names of the alerts that the continuous backup has reported about itself.
     pub backup_alerts: Vec<String>,
-    /// Its `--leader-priority`. This and the following options are `None` in 0.3.0 and earlier.
-    pub leader_priority: Option<u16>,
+    /// Its `--leader-priority`.
+    pub leader_priority: u16,
     /// The elections of the last ten minutes, including transfers of leadership.
-    pub recent_elections: Option<usize>,
+    pub recent_elections: usize,
     /// The age of its oldest unfinished disk operation, or zero if there is none.
-    pub oldest_disk_operation_seconds: Option<f64>,
+    pub oldest_disk_operation_seconds: f64,
     /// The errors that it has logged in the last ten minutes.
-    pub recent_errors: Option<Vec<LoggedError>>,
-    /// The method and a fingerprint of its JWT key, or `none`.
+    pub recent_errors: Vec<LoggedError>,
+    /// The method and a fingerprint of its JWT key, or `none`. `None` in the public status.
     pub token_key: Option<String>,
     /// Its `--max-request-bytes` and `--max-txn-ops`.
     pub request_limits: Option<(usize, usize)>,
     /// The Unix time by its clock.
     pub clock_seconds: Option<u64>,
     /// The counters that the health checks read, as `/metrics` had them then, without the zeros.
-    pub counters_ten_minutes_ago: Option<String>,
+    pub counters_ten_minutes_ago: String,
     /// Likewise.
     pub counters_one_minute_ago: String,
-    /// Whether it has certificate files for its peers. This and the following are new in 0.5.0.
+    /// Whether it has certificate files for its peers. False in the public status.
     pub has_peer_certificates: bool,
     /// The values of the flags that members are expected to share.
     pub settings: BTreeMap<String, String>,
@@ -135,18 +135,18 @@ pub struct MemberStatus {
     pub crash_ages: Vec<u64>,
     /// The time since it last heard from a leader, if it has since its start.
     pub leader_silence_seconds: Option<u64>,
-    /// Whether a member of the cluster in `forced_from` has just dialed it. `None` before 0.5.0.
-    pub old_cluster_runs: Option<bool>,
+    /// Whether a member of the cluster in `forced_from` has just dialed it.
+    pub old_cluster_runs: bool,
     /// Its `--listen-peer-urls`, if the membership lists it elsewhere, as after a move.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unlisted_peer_urls: Vec<String>,
-    /// The roles in its applied membership. `None` before 0.5.0.
+    /// The roles in its applied membership. `None` in the public status.
     pub roles: Option<Roles>,
-    /// Its loaded CAs and revocation lists. 0.5.0 reports neither this nor the following.
+    /// Its loaded CAs and revocation lists. `None` in the public status.
     pub trust: Option<MemberTrust>,
     /// The certificates of its clients that expire soon.
     pub certificates_to_renew: Vec<ClientCertificate>,
-    /// Not in `stuck_clients`, where 0.5.0 would take them for refused certificates.
+    /// The clients whose requests keep being denied. They are not in `stuck_clients`.
     pub denied_clients: Vec<StuckClient>,
     /// Whether its data or its log is on a tmpfs, and so is lost at a reboot.
     pub on_tmpfs: bool,
@@ -206,6 +206,6 @@ pub struct PeerLink {
 impl MemberStatus {
     /// The age of a disk operation that takes long enough to make this member fall behind.
     pub(crate) fn disk_wait_seconds(&self) -> Option<f64> {
-        self.oldest_disk_operation_seconds.filter(|&it| it >= 1.0)
+        Some(self.oldest_disk_operation_seconds).filter(|&it| it >= 1.0)
     }
 }

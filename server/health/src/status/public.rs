@@ -62,7 +62,7 @@ pub fn of(mut status: MemberStatus) -> MemberStatus {
         limits: status.limits,
         peers: status.peers.into_iter().map(link).collect(),
         misplaced_log: status.misplaced_log.map(|_| misplaced),
-        recent_errors: status.recent_errors.as_deref().map(errors),
+        recent_errors: errors(&status.recent_errors),
         obstacles: status.obstacles.iter().map(obstacle).collect(),
         stuck_clients: status.stuck_clients.iter().map(stuck_client).collect(),
         load: status.load.map(|it| Report {

@@ -53,8 +53,8 @@ pub struct Summary {
     pub round_trips_ms: BTreeMap<String, f64>,
     /// The cluster's v3 leases and v2 TTLs, now.
     pub leases: u64,
-    /// The valid calls a second that it could not serve. `None` in 0.4.0 and earlier.
-    pub failed: Option<f64>,
+    /// The valid calls a second that it could not serve.
+    pub failed: f64,
     /// Whether it is the leader now.
     pub is_leader: bool,
 }

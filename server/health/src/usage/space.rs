@@ -48,7 +48,7 @@ pub struct HistorySpace {
     /// The numbers and sizes of the changes.
     #[serde(flatten)]
     pub changes: Breakdown,
-    /// Whether a part of the history is missing from them. Up to 0.3.0, it also means a sample.
+    /// Whether a part of the history is missing from them.
     pub is_estimate: bool,
 }
 

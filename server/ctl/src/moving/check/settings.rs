@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use quorate_client::parse_bytes;
 use quorate_config::review::Review;
+use quorate_util::values;
 use serde::Deserialize;
 
 use crate::follower::activity::Activity;
@@ -83,7 +83,7 @@ pub(super) async fn check(
         }
     }
     // A negative quota means none.
-    let bytes = |name| Some(parse_bytes(review.changed.get(name)?).unwrap_or(u64::MAX));
+    let bytes = |name| Some(values::bytes(review.changed.get(name)?).unwrap_or(u64::MAX));
     let request_bytes = bytes("max-request-bytes").unwrap_or(REQUEST_BYTES_DEFAULT);
     if request_bytes > REQUEST_BYTES_MAX {
         let message = format!("--max-request-bytes exceeds quorate's most, {REQUEST_BYTES_MAX}");

@@ -118,11 +118,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
 }
 
 fn errors(name: &str, status: &MemberStatus) -> Vec<Finding> {
-    let Some(errors) = &status.recent_errors else {
-        let cause = format!("{name} is too old to report its recent errors and refusals");
-        let fix = Advice::Upgrade.with("upgrade it to this version of quorate");
-        return vec![Finding::unknown("errors", cause, fix)];
-    };
+    let errors = &status.recent_errors;
     if errors.is_empty() {
         let message = format!("{name} has logged none in the last 10 minutes");
         return vec![Finding::ok("errors", message)];
@@ -149,14 +145,13 @@ impl Signal {
             return Vec::new();
         };
         // A disk that hangs may block the metrics, which read the certificate files.
-        let seconds = status.oldest_disk_operation_seconds.unwrap_or(0.0);
+        let seconds = status.oldest_disk_operation_seconds;
         let substitute = format!("quorate_disk_operation_seconds {seconds}");
         let metrics = report.metrics().unwrap_or(&substitute);
         let counter = quantity.counters().first().copied();
-        let earlier = match &status.counters_ten_minutes_ago {
-            _ if counter.is_none() => "",
-            Some(counters) => counters,
-            None => return Vec::new(),
+        let earlier = match counter {
+            Some(_) => status.counters_ten_minutes_ago.as_str(),
+            None => "",
         };
         let mut values = quantity.values(metrics, earlier);
         values.retain(|&(labels, value)| value > limit && !BY_RULE.matches(labels));

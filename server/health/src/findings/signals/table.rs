@@ -434,7 +434,7 @@ pub(super) const SIGNALS: &[Signal] = &[
         description: "This is the 99th percentile. Check the fsync latency, and the slow requests \
             in the member's log.",
     },
-    // With `unless`, these two also cover older members, which do not export the lifetime.
+    // With `unless`, these two also fire if the series of the lifetime is missing.
     Signal {
         alert: "QuorateCertificateExpiresSoon",
         condition: Covered(

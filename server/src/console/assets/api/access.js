@@ -38,7 +38,7 @@ export const canWrite = range => canRead(range) && covers(access.write, range);
 export async function refreshAccess() {
   const signedIn = userName();
   session = await readSession().catch(error => {
-    // Behind a load balancer, a member of an older release may respond without one.
+    // If the request fails, keep the last known session.
     if (!session) throw error;
     return session;
   });

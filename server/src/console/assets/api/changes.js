@@ -1,4 +1,4 @@
-// The `/admin` routes that list a range's changes with their times. Older members lack them.
+// The `/admin` routes that list a range's changes with their times.
 
 import { encodeRange, prefixRange } from '../lib/ranges.js';
 import { ApiError, adminRequest } from './gateway.js';
@@ -29,13 +29,6 @@ const REQUESTS_MAX = 25;
 const RECENT_REVISIONS = 50;
 const CHANGES_PER_REVISION = 5;
 
-export class Unsupported extends Error {
-  constructor() {
-    super('This member cannot list the changes of a directory. Upgrade it, or open the console on '
-      + 'a member that has been upgraded.');
-  }
-}
-
 export class TooOld extends Error {
   /** @param {bigint} oldest The first revision whose changes are available. */
   constructor(oldest) {
@@ -53,7 +46,6 @@ async function query(route, parameters) {
   if (response.ok) return response.json();
   const { message, oldest } = await response.json().catch(() => ({}));
   if (response.status === 410 && route === 'history') throw new TooOld(BigInt(oldest));
-  if (response.status === 404 && !message) throw new Unsupported();
   throw new ApiError(response.status, message ?? `the server returned status ${response.status}`);
 }
 
@@ -94,7 +86,6 @@ export async function removedDirectories(range, to, revision, signal) {
     const page =
       await query('history', { ...encodeRange(range), from, to: revision, directories: true });
     signal.throwIfAborted();
-    if (!page.directories) throw new Unsupported();
     for (const { type, kv, prevTtl, expired } of page.events) {
       const ttl = type === 'DELETE' ? prevTtl : undefined;
       if (!found.has(atob(kv.key))) found.set(atob(kv.key), ttl && expired ? 0 : ttl);
@@ -134,8 +125,8 @@ export async function readTimes(range, from, to) {
     const [revision, offset] = next?.split('.') ?? [to + 1n];
     return { times, next: BigInt(revision) + (offset ? 1n : 0n) };
   } catch (error) {
-    if (!(error instanceof TooOld || error instanceof Unsupported)) throw error;
-    return { times: new Map(), next: error instanceof TooOld ? error.oldest : to + 1n };
+    if (!(error instanceof TooOld)) throw error;
+    return { times: new Map(), next: error.oldest };
   }
 }
 

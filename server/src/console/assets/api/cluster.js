@@ -34,8 +34,7 @@ export class Monitor extends EventTarget {
 
   async poll() {
     const [health, traffic] = await Promise.all([readHealth(), optionalJson('admin/traffic')]);
-    // Behind a load balancer, a member of an older release may respond without the list.
-    this.isReachable = Boolean(health?.members);
+    this.isReachable = Boolean(health);
     if (traffic) this.#keepLines(traffic);
     if (this.isReachable) this.snapshot = { ...health, traffic };
     this.dispatchEvent(new Event('change'));

@@ -62,7 +62,6 @@ export interface HistoryResponse {
   revision: string;
   oldest: string;
   next: string | null;
-  directories?: boolean;
   events: {
     type: 'PUT' | 'DELETE';
     revision: string;

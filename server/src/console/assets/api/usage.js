@@ -14,7 +14,8 @@ async function call(route, parameters, init = {}) {
   const response = await adminRequest(`${route}?${new URLSearchParams(query)}`, init);
   const document = await response.json().catch(() => ({}));
   if (response.ok) return document;
-  throw new ApiError(response.status, document.message ?? 'this server does not report usage');
+  const message = document.message ?? `the server returned status ${response.status}`;
+  throw new ApiError(response.status, message);
 }
 
 /**

@@ -1,7 +1,7 @@
 // The history of a directory: its changes by revision, and the controls that start an undo.
 
 import { canRead, canWrite } from '../api/access.js';
-import { Unsupported, recentChanges } from '../api/changes.js';
+import { recentChanges } from '../api/changes.js';
 import { keyLabel } from '../lib/bytes.js';
 import { button, emptyState, fill, h, notice } from '../lib/dom.js';
 import { message, number } from '../lib/format.js';
@@ -76,7 +76,7 @@ export function directoryHistory(prefix, signal) {
       else fill(end, revisions.length ? 'No earlier changes.' : 'This directory has no history.');
     } catch (error) {
       if (shown.aborted) return;
-      fill(end, notice(error instanceof Unsupported ? 'info' : 'warn', message(error)));
+      fill(end, notice('warn', message(error)));
     }
   }
 

@@ -87,7 +87,6 @@ fn report(id: &str, changes: &str, metrics: &str) -> Report {
     let mut status = json!({
         "leader": "a", "keys": 1, "clientCertificatesRequired": true, "stateHashes": [[1, "x"]],
         "diskFreeBytes": 50_u64 << 30, "diskTotalBytes": 100_u64 << 30,
-        "recentErrors": [], "countersTenMinutesAgo": "",
     });
     let changes: Value = serde_json::from_str(changes).expect("JSON");
     for (field, value) in changes.as_object().expect("an object") {
@@ -199,15 +198,12 @@ fn a_format_that_is_offered_but_not_active_is_a_warning() {
 }
 
 #[test]
-fn a_refusal_is_dated_and_an_older_member_is_not_called_healthy() {
+fn a_refusal_is_dated() {
     let refusals = r#"quorate_client_limited_total{limit="backups",action="refused"} 7"#;
     let ended = json!({ "countersOneMinuteAgo": refusals }).to_string();
-    let older = r#"{"recentErrors": null, "countersTenMinutesAgo": null}"#;
-    for (changes, text) in [(&*ended, "not in the last minute"), (older, "too old")] {
-        let findings = problems(vec![report("a", changes, refusals)]);
-        let is_found = matches!(&findings[..], [one] if one.message.contains(text));
-        assert!(is_found, "{findings:?}");
-    }
+    let findings = problems(vec![report("a", &ended, refusals)]);
+    let is_found = matches!(&findings[..], [one] if one.message.contains("not in the last minute"));
+    assert!(is_found, "{findings:?}");
 }
 
 #[test]
