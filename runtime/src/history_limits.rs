@@ -77,8 +77,8 @@ impl HistoryLimits {
         if changed(view).is_none() {
             return Ok(None);
         }
-        // A proposal replaces all limits, and the store of a member that joins or restarts has earlier
-        // ones until it has caught up.
+        // A proposal replaces all limits, and the store of a member that joins or restarts has
+        // earlier ones until it has caught up.
         node.catch_up().await?;
         Ok(changed(&node.view().await?))
     }

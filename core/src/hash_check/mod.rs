@@ -9,8 +9,7 @@
 //! A member without any sample abstains: it asks no peer, and replies with an empty list.
 //!
 //! Every member draws its own conclusion, since the leader may be the corrupt one. Nothing enters
-//! the log, so members of older versions are unaffected. They do not respond. A mismatch is
-//! *attributed* once a majority of the voters shows which side is corrupt.
+//! the log. A mismatch is *attributed* once a majority of the voters shows which side is corrupt.
 
 #[cfg(test)]
 mod tests;

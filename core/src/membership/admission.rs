@@ -21,7 +21,7 @@ pub struct Handshake {
     pub token: String,
     /// The hash of its bootstrap record, once it is initialized.
     pub cluster: Option<u128>,
-    /// Its member ID, once it is initialized. The first release does not send it.
+    /// Its member ID, once it is initialized.
     pub node: Option<NodeId>,
     /// The cluster formats that it offers.
     pub formats: RangeInclusive<ClusterFormat>,

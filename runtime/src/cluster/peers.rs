@@ -168,7 +168,7 @@ impl Peers {
         record: &BootstrapRecord,
         arrival: Arrival,
     ) {
-        // After a restart or a join, create the protocol's state as already completed (`is_initialized`).
+        // After a restart or a join, create the protocol's state as already completed.
         let mut bootstrap = self.responder.take().unwrap_or_else(|| {
             let (token, me) = (record.token.clone(), self.options.me.clone());
             let names = [me.name.clone()].into();

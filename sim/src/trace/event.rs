@@ -188,7 +188,8 @@ constructors! {
         => Cancel { node, incarnation, request },
     open_watch(client: usize, stream: u64) => OpenWatch { client, stream },
     watch_credit(client: usize, stream: u64, watch: WatchId) => Credit { client, stream, watch },
-    progress_request(client: usize, stream: u64, watch: WatchId) => ProgressRequest { client, stream, watch },
+    progress_request(client: usize, stream: u64, watch: WatchId)
+        => ProgressRequest { client, stream, watch },
     power_cut_check(count: u64) => PowerCutCheck { count },
 }
 

@@ -74,6 +74,10 @@ fn policy(config: &Config) -> Policy {
     policy.reserve_first_indexes = false;
     // Scripts keep sending requests to members that are cut off.
     policy.steps_aside = false;
+    // Scripts choose the exact size at which a checkpoint is due.
+    policy.scales_checkpoints = false;
+    // Divided work continues only after `Input::Deadline`, which `Member::poll` does not pass.
+    policy.removal_step = None;
     policy
 }
 

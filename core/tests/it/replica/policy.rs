@@ -258,6 +258,8 @@ fn under_disk_pressure_a_large_delete_is_checkpointed_at_once() {
         checkpoint_bytes: 10_000,
         ..Config::default()
     });
+    // With this limit, a large delete would make a checkpoint due on any disk.
+    member.update_policy(|policy| policy.checkpoint_backlog_max = None);
     member.write(set_sized("/a", 10_000)).unwrap();
     member.write(delete_tree("/a")).unwrap();
     assert_eq!(member.outputs.checkpoints.len(), 1);
