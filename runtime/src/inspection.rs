@@ -208,9 +208,11 @@ impl Inspection {
         };
         let others = (membership.members().iter()).filter(|&(&id, _)| id != enrollment.node);
         let targets = others.map(|(&id, member)| {
-            let mut peer = Peer::default();
-            peer.is_voter = membership.configuration().is_voter(id);
-            peer.has_lower_id = id < enrollment.node;
+            let peer = Peer {
+                is_voter: membership.configuration().is_voter(id),
+                has_lower_id: id < enrollment.node,
+                ..Peer::default()
+            };
             // If all addresses have changed, only the flags have the new ones.
             let listed =
                 (member.identity.as_ref()).and_then(|it| self.options.cluster.get(&it.name));
@@ -256,16 +258,17 @@ struct Target {
 }
 
 fn flags(options: &Options) -> Flags {
-    let mut flags = Flags::default();
-    flags.lists_others = options.join && options.other_urls().next().is_some();
-    flags.is_existing = options.join;
-    flags.permit = options.permit;
-    flags.force = match (options.force_new_cluster, options.forces_another_member) {
-        (true, _) => Force::Here,
-        (false, true) => Force::Elsewhere,
-        (false, false) => Force::Off,
-    };
-    flags.replaces = options.replaces_cluster;
-    flags.bumps_revision = options.bump_revision.is_some();
-    flags
+    Flags {
+        lists_others: options.join && options.other_urls().next().is_some(),
+        is_existing: options.join,
+        permit: options.permit,
+        force: match (options.force_new_cluster, options.forces_another_member) {
+            (true, _) => Force::Here,
+            (false, true) => Force::Elsewhere,
+            (false, false) => Force::Off,
+        },
+        replaces: options.replaces_cluster,
+        bumps_revision: options.bump_revision.is_some(),
+        ..Flags::default()
+    }
 }

@@ -282,8 +282,10 @@ fn run(
     changes: watch::Sender<()>,
     runtime: &Handle,
 ) -> Result<(), StopError> {
-    let mut transfer = TransferLimits::default();
-    transfer.history_bytes_max = options.snapshot_history_bytes;
+    let transfer = TransferLimits {
+        history_bytes_max: options.snapshot_history_bytes,
+        ..TransferLimits::default()
+    };
     let policies = Policies {
         space: SpaceLimits::new(&options.core, &options.wal, options.reserve_bytes),
         merges: MergePolicy::new(&options.core).with_scaled_checkpoints(options.scales_checkpoints),

@@ -38,11 +38,11 @@ fn node(number: u8) -> NodeId {
 }
 
 fn directory(peers: &[u8], removed: &[u8]) -> PeerDirectory {
-    let mut directory = PeerDirectory::default();
-    directory.peers = peers.iter().map(|&it| (node(it), member(it))).collect();
-    directory.removed = removed.iter().copied().map(node).collect();
-    directory.secret = Some(SECRET);
-    directory
+    PeerDirectory {
+        peers: peers.iter().map(|&it| (node(it), member(it))).collect(),
+        removed: removed.iter().copied().map(node).collect(),
+        secret: Some(SECRET),
+    }
 }
 
 /// The roster after m3 was removed and m4 was added.

@@ -150,8 +150,10 @@ fn a_sender_reports_the_result_and_pauses_after_a_refusal() {
 
 #[test]
 fn a_sender_gives_up_after_its_limit_of_consecutive_streams_without_progress() {
-    let mut limits = TransferLimits::default();
-    limits.stalled_streams_max = 2;
+    let limits = TransferLimits {
+        stalled_streams_max: 2,
+        ..TransferLimits::default()
+    };
     // For each stream: the offset that the receiver requests, if it responds.
     for streams in [
         &[None, None][..],
@@ -185,8 +187,10 @@ fn a_second_cursor_on_one_stream_closes_it() {
 
 #[test]
 fn a_sender_keeps_to_its_rate_and_earns_no_credit_while_idle() {
-    let mut limits = TransferLimits::default();
-    limits.bytes_per_second = 1000;
+    let limits = TransferLimits {
+        bytes_per_second: 1000,
+        ..TransferLimits::default()
+    };
     let mut sender = Sender::new(limits);
     let at = |time| Instant(0) + millis(time);
     for (ready, bytes, sent) in [

@@ -194,7 +194,7 @@ impl Driver {
             .then_some(2 * self.round_max);
         let took = self.clock.now().since(now);
         self.shared.metrics.round_ended(took, heartbeat_interval);
-        Ok(self.is_shutdown_complete(now)?)
+        self.is_shutdown_complete(now)
     }
 
     /// Builds each kind of report at most once per round, and sends it to all who requested it.

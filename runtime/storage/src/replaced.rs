@@ -74,8 +74,8 @@ pub fn read<I: DeserializeOwned>(layout: &Layout) -> Result<Option<Replacement>,
 /// A successor as the decision to start sees it.
 #[must_use]
 pub fn describe(successor: &Successor) -> Replacement {
-    let mut replacement = Replacement::default();
-    replacement.cluster_id = Some(successor.cluster_id);
-    replacement.initial_member = successor.initial_member.clone();
-    replacement
+    Replacement {
+        cluster_id: Some(successor.cluster_id),
+        initial_member: successor.initial_member.clone(),
+    }
 }

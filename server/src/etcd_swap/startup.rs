@@ -76,14 +76,16 @@ fn inspect_own(settings: &Settings) -> Result<Found, UsageError> {
         Err(error) => return Err(unreadable(&path, error)),
     };
     let found = fingerprint(etcd_dir, receipt.as_ref())?;
-    let mut facts = EtcdDirectory::default();
-    facts.path = etcd_dir.display().to_string();
-    facts.conversion = Conversion::Unused;
-    facts.data = match (&found, &receipt) {
-        (None, _) => EtcdData::Absent,
-        (Some(found), Some(receipt)) if receipt.covers(found) => EtcdData::Same,
-        (Some(found), None) if !is_newer(found, data_dir) => EtcdData::Same,
-        (Some(_), _) => EtcdData::Changed,
+    let mut facts = EtcdDirectory {
+        path: etcd_dir.display().to_string(),
+        conversion: Conversion::Unused,
+        data: match (&found, &receipt) {
+            (None, _) => EtcdData::Absent,
+            (Some(found), Some(receipt)) if receipt.covers(found) => EtcdData::Same,
+            (Some(found), None) if !is_newer(found, data_dir) => EtcdData::Same,
+            (Some(_), _) => EtcdData::Changed,
+        },
+        ..EtcdDirectory::default()
     };
     let warning = (facts.data == EtcdData::Same).then(|| {
         format!(

@@ -342,9 +342,11 @@ pub(crate) fn stream_request(revision: i64, draw: &mut Draw) -> StreamRequest {
         no_put: draw.one_in(10),
         no_delete: draw.one_in(10),
     };
-    let mut options = WatchOptions::default();
-    options.id = *draw.pick(&[0, 0, 0, 0, 0, 0, 1, 1, 2, 3, -1]);
-    options.prev_kv = draw.percent(50);
-    options.progress_notify = draw.percent(50);
+    let options = WatchOptions {
+        id: *draw.pick(&[0, 0, 0, 0, 0, 0, 1, 1, 2, 3, -1]),
+        prev_kv: draw.percent(50),
+        progress_notify: draw.percent(50),
+        ..WatchOptions::default()
+    };
     StreamRequest::Create(filter, options)
 }

@@ -97,8 +97,10 @@ fn directory(stages: &[Stage]) -> Vec<Axis> {
 }
 
 fn past() -> Vec<Axis> {
-    let mut readable = Replacement::default();
-    readable.cluster_id = Some(SUCCESSOR);
+    let readable = Replacement {
+        cluster_id: Some(SUCCESSOR),
+        ..Replacement::default()
+    };
     let replacements = [None, Some(Replacement::default()), Some(readable)];
     let files = [Files::Same, Files::Transferred, Files::Duplicate];
     vec![

@@ -343,8 +343,10 @@ impl Sites {
     fn standing(&self, index: usize) -> Option<(u64, Standing)> {
         let host = &self.hosts[index];
         let cluster = self.clusters.get(&host.disk.cluster)?;
-        let mut standing = Standing::default();
-        standing.has_regrown = cluster.members.len() > 1;
+        let mut standing = Standing {
+            has_regrown: cluster.members.len() > 1,
+            ..Standing::default()
+        };
         standing.replaced.extend(cluster.origin);
         (host.is_running && cluster.survivor == Some(index))
             .then_some((host.disk.cluster, standing))
@@ -392,8 +394,10 @@ impl Sites {
         log.is_only_member = cluster.is_some_and(|it| it.members.len() == 1);
         (log.is_voter, log.last) = (true, Index(disk.writes));
         facts.address = Some(Address::Own);
-        let mut voter = Peer::default();
-        voter.is_voter = true;
+        let voter = Peer {
+            is_voter: true,
+            ..Peer::default()
+        };
         let peers = self.reachable_peers(index).into_iter().map(|other| {
             let mut peer = voter.clone();
             (peer.cluster_id, peer.committed) = (Some(other.cluster), Index(other.writes));

@@ -99,19 +99,20 @@ fn compare_records(then: &Record, now: &Record, enrollment: &Enrollment) -> Last
     let is_same_member = |it: Identity| it.disk == enrollment.me.disk;
     let has_original = place(old_path) != place(path)
         && replaced::identity(&layout(old_path)).is_ok_and(is_same_member);
-    let mut last = LastStart::default();
-    last.files = if has_original {
-        Files::Duplicate
-    } else if (then.inode, then.created) == (now.inode, now.created) {
-        Files::Same
-    } else {
-        Files::Transferred
-    };
-    last.path = old_path.display().to_string();
-    last.replaces = then.replaces;
-    last.listens_elsewhere = then.peer_listen != now.peer_listen;
-    last.has_rebooted = then.boot_id != now.boot_id;
-    last
+    LastStart {
+        files: if has_original {
+            Files::Duplicate
+        } else if (then.inode, then.created) == (now.inode, now.created) {
+            Files::Same
+        } else {
+            Files::Transferred
+        },
+        path: old_path.display().to_string(),
+        replaces: then.replaces,
+        listens_elsewhere: then.peer_listen != now.peer_listen,
+        has_rebooted: then.boot_id != now.boot_id,
+        ..LastStart::default()
+    }
 }
 
 fn estimate(enrollment: &Enrollment, options: &Options) -> LastStart {

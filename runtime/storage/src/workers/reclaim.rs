@@ -252,8 +252,10 @@ impl SpaceManager {
 
 fn measure(shared: &Shared, path: &Path) -> Option<Usage> {
     let volume = shared.layout.disk().volume(path)?;
-    let mut usage = Usage::default();
-    usage.total_bytes = volume.total;
-    usage.available_bytes = volume.available;
+    let usage = Usage {
+        total_bytes: volume.total,
+        available_bytes: volume.available,
+        ..Usage::default()
+    };
     Some(usage)
 }

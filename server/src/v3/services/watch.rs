@@ -226,11 +226,12 @@ impl Session {
         if request.start_revision > 0 {
             self.start_revision = request.start_revision;
         }
-        let mut options = WatchOptions::default();
-        options.id = request.watch_id;
-        options.prev_kv = request.prev_kv;
-        options.fragment = request.fragment;
-        options.progress_notify = request.progress_notify;
+        let options = WatchOptions {
+            id: request.watch_id,
+            prev_kv: request.prev_kv,
+            fragment: request.fragment,
+            progress_notify: request.progress_notify,
+        };
         self.machine
             .create(&mut self.channel, filter, options, authorized);
     }

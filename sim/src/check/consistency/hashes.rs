@@ -51,7 +51,6 @@ impl HashChecks {
     }
 
     /// Steps the check of a member after its replica, and returns the outputs for the replica.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
     pub(crate) fn step(
         &mut self,
         now: Instant,

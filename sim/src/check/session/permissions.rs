@@ -193,7 +193,7 @@ impl RequestCheck {
             Denial::Outdated => {
                 actual.model.rights_since(self.applied).count() > CHANGES_BEFORE_GIVING_UP
             }
-            Denial::Anonymous | Denial::InvalidCredentials | Denial::Forbidden | _ => {
+            Denial::Anonymous | Denial::InvalidCredentials | Denial::Forbidden | Denial::Moving => {
                 let mut versions = actual.model.rights_since(since);
                 versions.any(|rights| {
                     intent.authorize(login, rights, self.found_directory) == Err(denial)

@@ -441,13 +441,14 @@ impl SnapshotIo<'_> {
 pub(in crate::world) fn transfer_limits(ctx: &Context) -> TransferLimits {
     let mut draw = ctx.draw(Purpose::Snapshot, 0, 0);
     let timeout_max = ctx.timeout_max();
-    let mut limits = TransferLimits::default();
-    limits.frame_bytes = *draw.pick(&[500, 2_048, 2_048]);
-    limits.reply_timeout = timeout_max * 4;
-    limits.write_timeout = timeout_max * 3 / 4;
-    limits.resume_timeout = timeout_max * *draw.pick(&[1, 4, 100]) / 2;
-    limits.retry_pause = timeout_max / *draw.pick(&[8, 20]);
-    limits.full_disk_pause = timeout_max / 2;
-    limits.stalled_streams_max = *draw.pick(&[1, 2, 3]);
-    limits
+    TransferLimits {
+        frame_bytes: *draw.pick(&[500, 2_048, 2_048]),
+        reply_timeout: timeout_max * 4,
+        write_timeout: timeout_max * 3 / 4,
+        resume_timeout: timeout_max * *draw.pick(&[1, 4, 100]) / 2,
+        retry_pause: timeout_max / *draw.pick(&[8, 20]),
+        full_disk_pause: timeout_max / 2,
+        stalled_streams_max: *draw.pick(&[1, 2, 3]),
+        ..TransferLimits::default()
+    }
 }
