@@ -1,6 +1,7 @@
 //! A cluster that a released version has left behind must resume with every acknowledged write.
 //!
 //! `testdata/data-dirs/generate_cluster.py` creates the archives, and describes their three logs.
+//! Each archive fixes its peer addresses, so only one test may use it.
 
 use std::fs;
 
@@ -20,6 +21,7 @@ const LAGGING: usize = 2;
 #[tokio::test]
 async fn resumes_in_format_1() {
     check_every_majority("db3e498-cluster-1").await;
+    check_forced_start("db3e498-cluster-1").await;
 }
 
 #[tokio::test]
@@ -30,6 +32,7 @@ async fn resumes_in_format_2() {
 #[tokio::test]
 async fn resumes_in_format_3() {
     check_every_majority("0c427947-cluster-3").await;
+    check_forced_start("0c427947-cluster-3").await;
 }
 
 #[tokio::test]
@@ -49,15 +52,12 @@ async fn resumes_with_a_pending_removal() {
     }
 }
 
-#[tokio::test]
-async fn a_member_of_an_old_format_can_be_forced_to_start_alone() {
-    for archive in ["db3e498-cluster-1", "0c427947-cluster-3"] {
-        let mut cluster = unpack_cluster(archive);
-        cluster.run_with(FOLLOWER, &["--force-new-cluster"]);
-        check_keys(&cluster, &[FOLLOWER]).await;
-        let index = cluster.get(FOLLOWER, "/v2/keys/shared").await.index();
-        assert!(index > 1_000_000_000, "{archive}: {index}");
-    }
+async fn check_forced_start(archive: &str) {
+    let mut cluster = unpack_cluster(archive);
+    cluster.run_with(FOLLOWER, &["--force-new-cluster"]);
+    check_keys(&cluster, &[FOLLOWER]).await;
+    let index = cluster.get(FOLLOWER, "/v2/keys/shared").await.index();
+    assert!(index > 1_000_000_000, "{archive}: {index}");
 }
 
 async fn check_every_majority(archive: &str) {
