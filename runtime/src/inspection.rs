@@ -176,6 +176,7 @@ impl Inspection {
 
     fn describe(&mut self, peer: &mut Peer, listed: Option<&Identity>, response: Response) {
         peer.state = self.state_of(&response, listed);
+        peer.is_position_unknown = matches!(response, Response::Incompatible);
         let Response::Hello {
             sender,
             cluster_id,
@@ -186,7 +187,8 @@ impl Inspection {
         else {
             return;
         };
-        (peer.cluster_id, peer.committed) = (cluster_id, committed);
+        (peer.cluster_id, peer.committed) = (cluster_id, committed.unwrap_or_default());
+        peer.is_position_unknown = committed.is_none();
         let is_listed = listed.is_some_and(|it| (it.disk, it.key) == (sender.disk, sender.key));
         if let Some(id) = cluster_id
             && is_listed

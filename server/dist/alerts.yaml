@@ -382,7 +382,7 @@ groups:
           advice: "repairPeerLink"
           runbook_url: docs/troubleshooting.md#members-do-not-connect
           summary: "Peer connections of {{ $labels.instance }} were refused ({{ $labels.reason }})"
-          description: "The peer has a wiped disk, belongs to another cluster or is unknown. The member's log names it."
+          description: "The peer has a wiped disk, belongs to another cluster, is unknown or too old. The member's log names it."
 
       - alert: QuorateLogLinesDropped
         expr: >-

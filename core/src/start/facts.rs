@@ -243,6 +243,8 @@ pub struct Peer {
     pub cluster_id: Option<u64>,
     /// The last index that it knows to be committed. Zero from releases up to 0.6.0.
     pub committed: Index,
+    /// Whether its version is too old to tell `committed`, so that it may have any writes.
+    pub is_position_unknown: bool,
     /// Whether it has proved to be the listed member, and has replaced this member's cluster.
     pub sends_notice: bool,
 }

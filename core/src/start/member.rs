@@ -178,10 +178,11 @@ fn majority_runs(facts: &Facts) -> Result<bool, Need> {
     Ok(2 * running.count() > own_vote + voters.count())
 }
 
-/// A running member that has committed entries beyond the end of this member's log.
+/// A running member that has, or may have, committed entries beyond the end of this member's log.
 pub(super) fn peer_ahead(facts: &Facts) -> Result<Option<&Peer>, Need> {
     let last = facts.log.ok_or(Need::Log)?.last;
-    let is_ahead = |it: &&Peer| runs_old_cluster(facts, it) && it.committed > last;
+    let is_ahead =
+        |it: &&Peer| runs_old_cluster(facts, it) && (it.is_position_unknown || it.committed > last);
     Ok(peers(facts)?.iter().find(is_ahead))
 }
 

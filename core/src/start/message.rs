@@ -179,12 +179,22 @@ impl Decision {
                  To join that cluster, {REJOIN}",
                 peer_in(facts, PeerState::ForcedCluster)
             ),
-            Self::PeerIsAhead => &format!(
-                "the member at {} runs, and has acknowledged writes that this one lacks. Remove \
-                 --force-new-cluster now, or it takes effect once that member is down. If the \
-                 majority is lost for good, `quoratectl doctor` names the survivor to force",
-                (peer_ahead(facts).ok().flatten()).map_or("", |it| &it.url)
-            ),
+            Self::PeerIsAhead => match peer_ahead(facts).ok().flatten() {
+                Some(peer) if peer.is_position_unknown => &format!(
+                    "the member at {} runs an older version, and may have acknowledged writes that \
+                     this one lacks. Remove --force-new-cluster now, or it takes effect once that \
+                     member is down. If the majority is lost for good, upgrade all survivors, and \
+                     `quoratectl doctor` names the one to force",
+                    peer.url
+                ),
+                peer => &format!(
+                    "the member at {} runs, and has acknowledged writes that this one lacks. \
+                     Remove --force-new-cluster now, or it takes effect once that member is down. \
+                     If the majority is lost for good, `quoratectl doctor` names the survivor to \
+                     force",
+                    peer.map_or("", |it| &it.url)
+                ),
+            },
             Self::MajorityRuns => &format!(
                 "a majority of cluster {cluster:x} runs without this member, including the one at \
                  {}, so nothing needs to be recovered. Remove --force-new-cluster now, or it takes \

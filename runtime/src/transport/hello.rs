@@ -58,7 +58,7 @@ pub(super) struct Hello {
     /// The last index that the sender knows to be committed. It follows the lineage, and 0.6.0
     /// neither sends nor reads it.
     #[serde(skip)]
-    pub(super) committed: Index,
+    pub(super) committed: Option<Index>,
     /// Encoded after that, and set by a forced survivor.
     #[serde(skip)]
     pub(super) standing: Option<Standing>,
@@ -97,7 +97,8 @@ impl Hello {
         let extension = &self.extension;
         match &self.lineage {
             Some(lineage) => {
-                postcard::to_allocvec(&(self, extension, lineage, self.committed, &self.standing))
+                let committed = self.committed.unwrap_or_default();
+                postcard::to_allocvec(&(self, extension, lineage, committed, &self.standing))
             }
             None => postcard::to_allocvec(&(self, extension)),
         }
@@ -261,7 +262,8 @@ fn parse(bytes: &[u8]) -> Result<Hello, Failure> {
     let (lineage, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
     hello.lineage = Some(lineage);
     if !rest.is_empty() {
-        (hello.committed, hello.standing) = postcard::from_bytes(rest).map_err(malformed)?;
+        let (committed, standing) = postcard::from_bytes(rest).map_err(malformed)?;
+        (hello.committed, hello.standing) = (Some(committed), standing);
     }
     Ok(hello)
 }
@@ -288,7 +290,7 @@ mod tests {
             to: Some("b".to_owned()),
             extension: Extension::default(),
             lineage: None,
-            committed: Default::default(),
+            committed: None,
             standing: None,
         }
     }
@@ -348,6 +350,7 @@ mod tests {
                 cluster_id: 2,
                 replaces: Some(1),
             }),
+            committed: Some(Index(3)),
             standing: Some(Standing::default()),
             ..hello()
         };

@@ -166,7 +166,7 @@ impl Network {
                 cluster_id: cluster.bootstrap.cluster_id(),
                 replaces: predecessor.map(Predecessor::cluster_id),
             }),
-            committed: quorate_core::Index(self.committed.load(Ordering::Relaxed)),
+            committed: Some(quorate_core::Index(self.committed.load(Ordering::Relaxed))),
             standing: cluster.and(predecessor).and_then(|it| it.standing(self)),
         }
     }

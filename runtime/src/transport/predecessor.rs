@@ -132,7 +132,7 @@ async fn greet(network: &Network, host: &str, address: SocketAddr) -> Option<Hel
         cluster: None,
         extension: Default::default(),
         lineage: None,
-        committed: Default::default(),
+        committed: None,
         standing: None,
         ..network.hello(None)
     };

@@ -49,7 +49,8 @@ pub(crate) enum Response {
         cluster_id: Option<u64>,
         /// The ID of the cluster whose members are to stop.
         replaces: Option<u64>,
-        committed: Index,
+        /// Also `None` from 0.6.0.
+        committed: Option<Index>,
     },
 }
 

@@ -254,7 +254,7 @@ impl Shared {
             to: None,
             extension: Default::default(),
             lineage: None,
-            committed: Default::default(),
+            committed: None,
             standing: None,
         }
     }

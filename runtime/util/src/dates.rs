@@ -89,7 +89,9 @@ fn parse_as(text: &str, format: &[Part]) -> Option<OffsetDateTime> {
     for part in format {
         rest = parsed.parse_items(rest, part).ok()?.trim_ascii_start();
     }
-    parsed.try_into().ok().filter(|_| rest.is_empty())
+    let time = OffsetDateTime::try_from(parsed).ok()?;
+    // The library allows offsets up to 25 hours.
+    (rest.is_empty() && time.offset().whole_hours().abs() < 24).then_some(time)
 }
 
 #[cfg(test)]
@@ -131,6 +133,7 @@ mod tests {
             "1970-01-02",
             "1970-01-02T00:01:00",
             "1970-01-02 00:01:00 CST",
+            "1970-01-03T00:01:00+25:00",
             "Fri Jan  2 00:01:00 CST 1970",
             "Fri Jan  2 00:01:00 1970",
             "Fri Jan  2 13:01:00 PM UTC 1970",

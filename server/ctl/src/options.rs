@@ -491,7 +491,9 @@ fn endpoint_url(text: &str) -> Result<String> {
     let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
         matches!(uri.scheme_str(), Some("http" | "https")) && !url.contains(['?', '#', '@'])
     });
-    if !is_valid {
+    // `Uri` takes a malformed port for none, so the request would go to port 80 or 443.
+    let (_, port) = Endpoint::split(&url).host_and_port();
+    if !is_valid || port.is_some_and(|it| it.parse::<u16>().is_err()) {
         return Err(Error::plain(format!(
             "invalid endpoint {text:?}: expected a URL such as http://127.0.0.1:2379"
         )));
@@ -530,7 +532,15 @@ mod tests {
         ] {
             assert_eq!(endpoint_url(given).expect("valid"), url);
         }
-        for invalid in ["", "ftp://a", "http://a b", "http://user:password@a"] {
+        for invalid in [
+            "",
+            "ftp://a",
+            "http://a b",
+            "http://user:password@a",
+            "a:2379x",
+            "a:67915",
+            "a:",
+        ] {
             assert!(endpoint_url(invalid).is_err(), "{invalid}");
         }
     }

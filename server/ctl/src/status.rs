@@ -58,6 +58,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
         let leader = match leader {
             _ if survey.clusters.len() > 1 => "not unique",
             Some(member) => member.label(),
+            None if reports.iter().any(is_unchecked) => "unknown",
             None => "none",
         };
         let leader = printable(leader);

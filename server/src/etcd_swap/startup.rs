@@ -76,7 +76,7 @@ fn inspect_own(settings: &Settings) -> Result<Found, UsageError> {
         Err(error) => return Err(unreadable(&path, error)),
     };
     let found = fingerprint(etcd_dir, receipt.as_ref())?;
-    let mut facts = EtcdDirectory {
+    let facts = EtcdDirectory {
         path: etcd_dir.display().to_string(),
         conversion: Conversion::Unused,
         data: match (&found, &receipt) {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_core::membership::UPGRADE_ADVICE;
 use quorate_runtime::internal::PeerErrorKind;
 
 use super::finding::{Advice, Finding, Fix, Note};
@@ -97,6 +98,11 @@ fn old_cluster(survey: &Survey) -> Option<Finding> {
     Some(Finding::failure("cluster", cause, fix))
 }
 
+fn upgrade_from_older() -> Fix {
+    let fix = format!("for a quorate before 0.6.0: {UPGRADE_ADVICE}");
+    (Advice::Upgrade.with(fix)).see("docs/releases.md#from-a-release-before-060")
+}
+
 fn stop_one_cluster() -> Fix {
     Advice::StopOneCluster.with(
         "after a recovery, keep the cluster of the members that were forced or restored. Save a \
@@ -144,7 +150,7 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
         State::Unsupported => Finding::unknown(
             "member",
             format!("{name} was not checked, because it does not serve /admin/status in full"),
-            Advice::Upgrade.with("upgrade it to this version of quorate"),
+            upgrade_from_older(),
         ),
         State::NotQueried => lagging?,
         State::Running { status, .. } if status.directory_lost => Finding::failure(
@@ -331,7 +337,7 @@ fn peers(survey: &Survey, report: &Report) -> Option<Finding> {
         ),
         (
             PeerErrorKind::Refused,
-            "compare the peer TLS flags and the logs of both members",
+            "compare the versions, the peer TLS flags and the logs of both members",
         ),
     ] {
         if let Some(error) = with_kind(kind).and_then(|link| link.error.as_ref()) {
@@ -375,6 +381,10 @@ fn leader(survey: &Survey) -> Finding {
     if let Some(leader) = survey.leader() {
         let (name, priorities) = (leader.member.label(), priorities(survey));
         return Finding::ok("leader", format!("{name} is the leader{priorities}"));
+    }
+    if (survey.reports.iter()).any(|it| matches!(it.state, State::Unsupported)) {
+        let cause = "no checked member has a leader, but the members that were not checked may";
+        return Finding::unknown("leader", cause, upgrade_from_older()).unhealthy();
     }
     // A member whose disk hangs cannot store a new term, and so cannot follow a new leader.
     let is_partial = (survey.reports.iter()).any(|it| matches!(it.state, State::NotQueried));
@@ -626,6 +636,18 @@ mod tests {
             let failed = Vec::from_iter(failures.map(|it| it.check));
             assert_eq!(failed, [expected], "{cause:?}, leader {leader:?}");
         }
+    }
+
+    #[test]
+    fn the_leader_is_unknown_if_it_may_be_a_member_that_was_not_checked() {
+        let own = Report::of(json!({ "id": "b" }), json!({}), Some("no leader"));
+        let mut older = Report::of(json!({ "id": "a" }), json!({}), None);
+        older.state = State::Unsupported;
+        let survey = Survey {
+            reports: vec![older, own],
+            ..Survey::default()
+        };
+        assert_eq!(leader(&survey).severity, Severity::Unknown);
     }
 
     #[test]

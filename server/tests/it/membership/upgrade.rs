@@ -199,7 +199,8 @@ async fn a_member_that_is_pinned_below_format_5_is_refused_with_advice() {
     }
     let leader = cluster.leader().await;
     cluster.wait_for_format(leader, 3).await;
-    let load = Workload::with_retries(&cluster.addresses());
+    // Each of the other two is cut off for a while, and holds a write until its timeout.
+    let load = Workload::with_retries(&[cluster.addresses()[1]]);
     load.wait_for_progress(&cluster).await;
 
     cluster.shut_down(0).await;
@@ -222,6 +223,24 @@ async fn a_member_that_is_pinned_below_format_5_is_refused_with_advice() {
         cluster.wait_for_format(member, OLD_FORMAT).await;
     }
     load.verify(&cluster, &[0, 1, 2]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs QUORATE_OLD_BINARY"]
+async fn no_cluster_is_forced_beside_an_old_member_that_may_have_further_writes() {
+    let mut cluster = Cluster::new(3, &[]);
+    for member in 0..3 {
+        start(&mut cluster, member, Version::Old);
+    }
+    for member in 0..3 {
+        cluster.wait_for_health(member).await;
+    }
+    cluster.kill(0);
+    cluster.kill(2);
+    cluster.set_program(0, None);
+    cluster.run_with(0, &["--force-new-cluster"]);
+    cluster.expect_exit(0, 1).await;
+    assert!(cluster.log(0).contains("may have acknowledged writes"));
 }
 
 #[tokio::test]

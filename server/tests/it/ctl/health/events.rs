@@ -1,6 +1,5 @@
 //! `quoratectl events` after a restore.
 
-use crate::support::assert_contains;
 use crate::support::cluster::Cluster;
 use crate::support::ctl::Ctl;
 
