@@ -81,7 +81,7 @@
 //! # Invariants
 //!
 //! * A run uses one thread and never iterates over a hash map.
-//! * Every random choice comes from [`rng::Seed::draw`].
+//! * Every random choice comes from `rng::Seed::draw`.
 //! * Checking or recording a run does not change it.
 #![forbid(unsafe_code)]
 

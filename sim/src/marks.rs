@@ -10,7 +10,7 @@ use quorate_core::store::Value;
 /// Whether a sweep must reach a mark. `Due` means that the mark is required.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// A sweep of [`SEEDS`] must reach it.
+    /// A sweep of `SEEDS` must reach it.
     Due,
     /// Only the `beyond` profile reaches it, which a separate test checks.
     Beyond,

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | Log entry | [`v3::Request`], which gets forwarding, request IDs and authorization for free |
 //! | Peer message | [`PeerMessage`] |
-//! | Table row | [`SystemTable`](crate::store::SystemTable) |
+//! | Table row | `SystemTable` |
 
 mod auth;
 mod command;

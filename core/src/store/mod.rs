@@ -12,7 +12,7 @@
 //! `row` defines the tables' rows; `tracker`, `changes` and `load` save and restore them.
 //!
 //! Every log entry goes through [`Store::apply`], [`Store::expire`], [`Store::reconfigure`],
-//! [`Store::set_membership`], [`Store::grant_anew`] or [`Store::skip`], in order. The result
+//! `Store::set_membership`, [`Store::grant_anew`] or [`Store::skip`], in order. The result
 //! depends only on the entries, so two stores that applied the same ones have the same
 //! [`Store::hash`]. Every row change goes through `tracker`, which maintains that hash and the
 //! changes for the next checkpoint.

@@ -70,7 +70,7 @@ pub enum MergeKind {
     Full,
     /// The same, and keeps no overwritten or deleted row at all. No view may be open.
     Purge,
-    /// Compacts until at most half of [`UNMERGED_MAX`] checkpoints are unmerged.
+    /// Compacts until at most half of `UNMERGED_MAX` checkpoints are unmerged.
     CatchUp,
 }
 

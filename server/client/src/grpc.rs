@@ -44,7 +44,7 @@ pub struct GrpcSettings {
     /// Whether to accept any server certificate.
     pub skips_verification: bool,
     /// Whether to replace a closed connection, which may reach another process at that address.
-    /// Otherwise later calls fail with [`GrpcClient::CLOSED`].
+    /// Otherwise later calls fail with `GrpcClient::CLOSED`.
     pub reconnects: bool,
 }
 

@@ -23,8 +23,8 @@
 //!
 //! Each ID also has a sentence in `promises.txt`, with which the report of a failure begins.
 //!
-//! [`progress::liveness::check_no_pending_writes`] is an example. State between steps lives in
-//! [`Checks`]. The [`world`](crate::world) calls some checkers directly, and itself reports
+//! `progress::liveness::check_no_pending_writes` is an example. State between steps lives in
+//! `Checks`. The [`world`](crate::world) calls some checkers directly, and itself reports
 //! whatever stops a run, such as a member that cannot start (R11). [`blackbox`] runs once at the
 //! end.
 //!

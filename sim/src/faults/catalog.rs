@@ -4,7 +4,7 @@
 //! as `Fault::MESSAGE_LOSS`. [`Kind`] explains the other columns.
 //!
 //! To add a fault, append it to [`Fault`] and to [`INDEPENDENT`], and inject it where the
-//! [`FaultSchedule`](super::schedule::FaultSchedule) allows. A fault with a nonzero `gap` is
+//! `FaultSchedule` allows. A fault with a nonzero `gap` is
 //! injected at scheduled times, and needs an arm in `Simulation::inject_independent`. Seeds, plans,
 //! sweeps and the shrinker need no change.
 //!

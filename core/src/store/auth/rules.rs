@@ -65,7 +65,7 @@ pub enum RuleError {
     UserQuota,
     /// The user has the root role.
     Root,
-    /// There are [`Rule::COUNT_MAX`] others.
+    /// There are `Rule::COUNT_MAX` others.
     TooMany,
 }
 

@@ -230,7 +230,7 @@ impl Outcome {
         self.evaluate_from(is_wanted, &mut WholeSlices(load))
     }
 
-    /// Like [`evaluate_while`](Self::evaluate_while), but reads only the values that it needs. If
+    /// Like `evaluate_while`, but reads only the values that it needs. If
     /// `reader` gives up, the returned view keeps the progress for the next attempt.
     pub fn evaluate_from(
         self,

@@ -20,7 +20,7 @@ pub struct DirectoryState {
     pub is_restored: bool,
     /// See [`is_initialized`].
     pub is_initialized: bool,
-    /// See [`bootstrap_token`].
+    /// The token of its bootstrap record, if it has one.
     pub bootstrap_token: Option<String>,
     /// Whether it has reached cluster format 5, which no release before 0.2.0 supports.
     pub has_format_5: bool,

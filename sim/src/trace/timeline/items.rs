@@ -18,7 +18,7 @@ pub struct Message {
     pub arrived: Option<Time>,
     /// The step in which it was delivered or lost.
     pub step: u64,
-    /// Its kind, as an index into [`MESSAGE_KINDS`].
+    /// Its kind, as an index into `MESSAGE_KINDS`.
     pub kind: u8,
     /// Its term.
     pub term: u64,

@@ -506,8 +506,8 @@ pub(super) const SIGNALS: &[Signal] = &[
         check: "refusals",
         runbook: "docs/troubleshooting.md#members-do-not-connect",
         summary: "Peer connections of {instance} were refused ({reason})",
-        description: "The peer has a wiped disk, belongs to another cluster, is unknown or too old. \
-            The member's log names it.",
+        description: "The peer has a wiped disk, belongs to another cluster, is unknown or too \
+            old. The member's log names it.",
     },
     Signal {
         alert: "QuorateLogLinesDropped",
