@@ -1,4 +1,4 @@
-//! What only quorate's own programs need. Any release may change it.
+//! Items that only quorate's own programs need. Any release may change them.
 
 pub use crate::history_limits::HistoryLimits;
 pub use crate::mailbox::LazyRead;

@@ -1,4 +1,4 @@
-//! What this project's executable, tests and fuzz targets need. Any release may change it.
+//! Items for this project's executable, tests and fuzz targets. Any release may change them.
 
 #[cfg(runbooks_in_main)]
 pub use crate::console::set_runbooks;

@@ -28,7 +28,7 @@ pub(crate) use other_data::note_data_dir;
 pub(crate) use permit::use_up_permit;
 pub(crate) use runtime_options::runtime_options;
 
-/// What is known before a start.
+/// The settings and facts that are gathered before a start.
 pub(crate) struct Plan {
     /// With the directory in which the member would run.
     pub(crate) settings: Settings,

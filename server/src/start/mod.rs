@@ -60,7 +60,7 @@ pub(crate) struct Started {
     pub(crate) pod: Option<Arc<Pod>>,
 }
 
-/// What runs behind the listeners.
+/// The member or proxy that runs behind the listeners.
 #[derive(Debug)]
 pub(crate) enum Mode {
     Member(Running, Run),

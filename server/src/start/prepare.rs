@@ -10,7 +10,7 @@ use crate::config::holds_member;
 use crate::preflight::{Plan, runtime_options};
 use crate::statefulset::Pod;
 
-/// What runs once the initial members are known.
+/// The role of this process, once the initial members are known.
 pub(super) enum Role {
     Member,
     Proxy,
