@@ -5,7 +5,6 @@ use http::StatusCode;
 use quorate_health::findings::{label, series};
 use serde_json::Value;
 
-use super::cluster::Cluster;
 use super::name_keys;
 use crate::client::{Client, Request, Response};
 use crate::error::{Error, Result};
@@ -14,10 +13,10 @@ use crate::options::Options;
 pub(crate) struct Activity(Client);
 
 impl Activity {
-    pub(crate) async fn new(cluster: &Cluster) -> Result<Self> {
+    pub(crate) async fn new(options: &Options) -> Result<Self> {
         let options = Options {
             pin: None,
-            ..cluster.options.clone()
+            ..options.clone()
         };
         Client::new(&options).await.map(Self)
     }
