@@ -1,5 +1,5 @@
-//! Times the ways to migrate from etcd and back: the cutover of `import --follow`, saving and
-//! converting a snapshot, and starting quorate on etcd's data directory (the "swap").
+//! Times the ways to migrate from etcd and back: `import --from-v3`, saving and converting a
+//! snapshot, and starting quorate on etcd's data directory (the "swap").
 //!
 //! `cargo bench -p quorate-benches --bench migration [-- --mib N --value-bytes N]`, after
 //! `cargo build --release -p quorate`.
@@ -10,10 +10,9 @@
 
 use std::env;
 use std::error::Error;
-use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_benches::arguments::{is_bench, number};
@@ -21,13 +20,11 @@ use quorate_benches::cluster::Cluster;
 use quorate_benches::server::quorate_binary;
 use quorate_client::GrpcClient;
 use quorate_client::Trust;
-use quorate_harness::{Process, Signal};
 use quorate_proto as pb;
 use tempfile::TempDir;
 
 const FILE_TIME_MAX: Duration = Duration::from_secs(30);
 const EXTRA_MIB_MAX: u64 = 256;
-const CUTOVER_MAX: Duration = Duration::from_secs(2);
 const FLAGS: [&str; 2] = ["--quota-backend-bytes=68719476736", "--log-level=error"];
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -61,13 +58,16 @@ impl Bench {
         let mut target = Cluster::start(&self.quorate, 1, &FLAGS)?;
         let (etcd, quorate) = (&mut source.members[0], &mut target.members[0]);
         let started = Instant::now();
-        self.write(etcd.address, self.keys)?;
+        self.write(etcd.address)?;
         let (keys, bytes) = (self.keys, self.value_bytes);
         println!(
             "load     {:.2?} for {keys} keys of {bytes} B",
             started.elapsed()
         );
-        let cutover = self.follow(etcd.address, quorate.address)?;
+        let from = format!("--from-v3={}", etcd.address);
+        let to = format!("--endpoints={}", quorate.address);
+        let import = self.time(self.ctl().args(["import", &from, &to]))?;
+        println!("import   {import:.2?}");
         self.save(etcd.address, "from-etcd")?;
         etcd.kill()?;
 
@@ -88,47 +88,15 @@ impl Bench {
         }
         let swap = etcd.replace(&self.quorate, "--import-etcd-data")?;
         println!("swap     {swap:.2?} until the member is healthy");
-        if slowest < FILE_TIME_MAX && extra < EXTRA_MIB_MAX && cutover < CUTOVER_MAX {
+        if slowest < FILE_TIME_MAX && extra < EXTRA_MIB_MAX {
             return Ok(());
         }
-        Err(
-            format!("the targets are {FILE_TIME_MAX:?}, {EXTRA_MIB_MAX} MiB and {CUTOVER_MAX:?}")
-                .into(),
-        )
+        Err(format!("the targets are {FILE_TIME_MAX:?} and {EXTRA_MIB_MAX} MiB").into())
     }
 
-    /// Runs `import --follow` until it has caught up, writes some more keys, and interrupts it.
-    /// Returns the cutover time, from that last write to the end of the import.
-    fn follow(&self, source: SocketAddr, target: SocketAddr) -> Result<Duration> {
-        let started = Instant::now();
-        let mut command = self.ctl();
-        command.arg(format!("--endpoints=http://{target}"));
-        command.args(["import", "--follow", &format!("--from-v3=http://{source}")]);
-        let mut import = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
-        let lines = BufReader::new(import.stderr.take().ok_or("no output")?).lines();
-        let (mut lines, mut log) = (lines.map_while(std::result::Result::ok), Vec::new());
-        while !log.last().is_some_and(|it: &String| it.contains("lag 0")) {
-            let Some(line) = lines.next() else {
-                return Err(format!("the import failed: {log:?}").into());
-            };
-            log.push(line);
-        }
-        println!("copy     {:.2?}", started.elapsed());
-        self.write(source, self.keys.min(1000))?;
-        let stopped = Instant::now();
-        import.signal(Signal::INT)?;
-        log.extend(lines);
-        if !import.wait()?.success() {
-            return Err(format!("the cutover failed: {log:?}").into());
-        }
-        let cutover = stopped.elapsed();
-        println!("cutover  {cutover:.2?}");
-        Ok(cutover)
-    }
-
-    /// Writes the first `keys` keys, in an order that differs from that of their names.
+    /// Writes the keys, in an order that differs from that of their names.
     #[tokio::main(flavor = "current_thread")]
-    async fn write(&self, server: SocketAddr, keys: usize) -> Result<()> {
+    async fn write(&self, server: SocketAddr) -> Result<()> {
         let put = |number: usize| {
             let put = pb::PutRequest {
                 key: format!("/registry/{:03}/item-{number:08}", number % 997).into(),
@@ -140,8 +108,8 @@ impl Bench {
         };
         let batch = ((1 << 20) / self.value_bytes).clamp(1, 128);
         let client = GrpcClient::new(&format!("http://{server}"), &Trust::default())?;
-        for first in (0..keys).step_by(batch) {
-            let success = (first..keys.min(first + batch)).map(put).collect();
+        for first in (0..self.keys).step_by(batch) {
+            let success = (first..self.keys.min(first + batch)).map(put).collect();
             client
                 .txn(pb::TxnRequest {
                     success,

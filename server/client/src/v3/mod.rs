@@ -11,7 +11,7 @@ mod settings;
 mod watch;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,7 +55,6 @@ pub struct Client {
     settings: Arc<Settings>,
     attempt_timeout: Duration,
     retries: bool,
-    outages: Arc<AtomicU64>,
     state: Arc<Mutex<State>>,
 }
 
@@ -83,7 +82,6 @@ impl Client {
             attempt_timeout: settings.total_timeout,
             retries: settings.outage_timeout.is_none(),
             settings: Arc::new(settings),
-            outages: Arc::default(),
             state: Arc::default(),
         }
     }
@@ -122,12 +120,6 @@ impl Client {
     /// The endpoints.
     pub fn urls(&self) -> &[String] {
         &self.urls
-    }
-
-    /// Rises whenever the cluster may have been stopped and restored unnoticed. Failed calls count
-    /// only with [`Settings::outage_timeout`].
-    pub fn outages(&self) -> u64 {
-        self.outages.load(Ordering::Relaxed)
     }
 
     /// Connects and logs in, if there are credentials.
@@ -210,14 +202,12 @@ impl Client {
         path: &'static str,
         requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
     ) -> Result<Streaming<R>, CallError> {
-        let opened = self.open_stream(path, requests).await;
-        let (_, responses) = opened.inspect_err(|_| self.count_outage())?;
+        let (_, responses) = self.open_stream(path, requests).await?;
         Ok(responses)
     }
 
     /// Makes the next call connect and log in again, starting with the next endpoint.
     pub async fn fail_over(&self) {
-        self.count_outage();
         self.state.lock().await.session = None;
     }
 
@@ -260,11 +250,7 @@ impl Client {
                 };
                 failures += 1;
                 let deadline = *deadline.get_or_insert(Instant::now() + limit);
-                let gives_up = failures >= self.urls.len() && Instant::now() >= deadline;
-                if error.kind.is_outage() || gives_up {
-                    self.count_outage();
-                }
-                if gives_up {
+                if failures >= self.urls.len() && Instant::now() >= deadline {
                     return Err(error);
                 }
                 backoff.wait().await;
@@ -488,10 +474,6 @@ impl Client {
             Err(_) => self.no_response(endpoint),
         };
         Err(CallError::new(ErrorKind::Unavailable, reason))
-    }
-
-    fn count_outage(&self) {
-        self.outages.fetch_add(1, Ordering::Relaxed);
     }
 
     fn no_response(&self, endpoint: usize) -> String {

@@ -1,7 +1,5 @@
 //! The source or the target of a copy: a v3 client that waits longer, and explains its errors.
 
-use std::cell::Cell;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -12,7 +10,6 @@ use prost::Message;
 use quorate_client::GrpcSettings;
 use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange, Login, Rpc, Settings};
 use quorate_proto as pb;
-use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::error::{Error, Result};
@@ -30,7 +27,7 @@ const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 const PING_INTERVAL: Duration = Duration::from_secs(6);
 const PING_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The text to append to an error of this kind, given whether the command waits for access.
+/// The text to append to an error of this kind.
 pub(crate) type Advise = fn(ErrorKind, bool) -> &'static str;
 
 pub(crate) struct Cluster {
@@ -40,12 +37,6 @@ pub(crate) struct Cluster {
     settings: Settings,
     /// For an HTTP client of the same endpoints, which does not prompt again.
     pub(crate) options: Options,
-    /// Counts the calls in progress: each holds a clone.
-    calls: Rc<()>,
-    /// The time of the last response, or the start of the calls in progress if that is later.
-    waiting_since: Cell<Instant>,
-    /// Whether a refusal of the credentials is transient.
-    waits_for_access: Cell<bool>,
 }
 
 impl Cluster {
@@ -56,15 +47,15 @@ impl Cluster {
             .map_err(|error| Error::new(format!("{role}: {error}")))?;
         let urls = options.endpoint_urls().await?;
         let grpc = GrpcSettings {
+            connect_timeout: options.timeout.max(options.grpc.connect_timeout),
             ping_interval: PING_INTERVAL,
             ping_timeout: PING_TIMEOUT,
-            // A new connection may reach a restored source, so losing one must count as an outage.
-            reconnects: false,
-            ..GrpcSettings::default()
+            ..options.grpc
         };
         let attempt_timeout = options.total_timeout.max(ATTEMPT_TIMEOUT_MIN);
         let mut settings = Settings::new(trust, grpc, attempt_timeout);
         settings.pin.clone_from(&options.pin);
+        settings.token.clone_from(&options.token);
         settings.logs_in_when_denied = true;
         settings.outage_timeout = Some(options.total_timeout);
         for url in &urls {
@@ -90,27 +81,7 @@ impl Cluster {
             client: Client::new(urls, settings.clone()),
             settings,
             options,
-            calls: Rc::default(),
-            waiting_since: Cell::new(Instant::now()),
-            waits_for_access: Cell::new(false),
         })
-    }
-
-    pub(crate) fn silence(&self) -> Duration {
-        match Rc::strong_count(&self.calls) {
-            1 => Duration::ZERO,
-            _ => self.waiting_since.get().elapsed(),
-        }
-    }
-
-    /// A count that rises whenever the cluster may have been stopped and restored unnoticed.
-    pub(crate) fn outages(&self) -> u64 {
-        self.client.outages()
-    }
-
-    /// Makes later refusals of the credentials transient: users and roles can change at any time.
-    pub(crate) fn wait_for_access(&self) {
-        self.waits_for_access.set(true);
     }
 
     pub(crate) async fn header(&self, prefix: &[u8]) -> Result<pb::ResponseHeader> {
@@ -156,12 +127,7 @@ impl Cluster {
         &self,
         request: R,
     ) -> std::result::Result<R::Response, CallError> {
-        let _call = self.begin_call();
-        let result = self.client.call_idempotent(request).await;
-        if !result.as_ref().is_err_and(|error| error.kind.may_pass()) {
-            self.waiting_since.set(Instant::now());
-        }
-        result
+        self.client.call_idempotent(request).await
     }
 
     /// Opens a stream, without retrying. A member that loses its leader ends it.
@@ -170,17 +136,14 @@ impl Cluster {
         path: &'static str,
         requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
     ) -> Result<Streaming<R>> {
-        let _call = self.begin_call();
         let responses = self.client.stream(path, requests).await;
         responses.map_err(|error| self.explain(&error))
     }
 
-    /// Also accepts the credentials of `source`, whose users are about to be copied here. Returns
-    /// whether there are any credentials now.
-    pub(crate) fn inherit_credentials(&mut self, source: &Self) -> bool {
+    /// Also accepts the credentials of `source`, whose users are about to be copied here.
+    pub(crate) fn inherit_credentials(&mut self, source: &Self) {
         self.settings.logins.extend(source.settings.logins.clone());
         self.client = self.separate_client();
-        !self.settings.logins.is_empty()
     }
 
     /// Marks all writes as those of a move. See [`Settings::move_epoch`].
@@ -199,17 +162,9 @@ impl Cluster {
         Ok(self.header(b"").await?.revision)
     }
 
-    fn begin_call(&self) -> Rc<()> {
-        if Rc::strong_count(&self.calls) == 1 {
-            self.waiting_since.set(Instant::now());
-        }
-        Rc::clone(&self.calls)
-    }
-
     /// Adds the label and advice to an error, and marks it as transient if waiting may help.
     pub(crate) fn explain(&self, error: &CallError) -> Error {
-        let (kind, waits) = (error.kind, self.waits_for_access.get());
-        let advice = (self.advise)(kind, waits);
+        let advice = (self.advise)(error.kind, false);
         // A connection error starts with its URL. If that is the only one, the label has it too.
         let without_url = match self.client.urls() {
             [url] => error.message.strip_prefix(&format!("{url}: ")),
@@ -217,7 +172,7 @@ impl Cluster {
         };
         let message = output::printable(without_url.unwrap_or(&error.message));
         let message = format!("{}: {message}{advice}", self.label);
-        if kind.may_pass() || waits && kind.is_denial() {
+        if error.kind.may_pass() {
             Error::unavailable(message)
         } else {
             Error::new(message)
@@ -225,7 +180,7 @@ impl Cluster {
     }
 }
 
-pub(crate) fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
+fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
     pb::RangeRequest {
         limit: PAGE_KEYS,
         ..KeyRange::prefix(prefix).request()

@@ -12,7 +12,7 @@ pub(crate) struct SourceCredentials {
     /// Credentials for the source; prompts for the password if it is left out
     #[arg(long, value_name = "USER[:PASSWORD]")]
     from_username: Option<String>,
-    /// CA bundle for verifying the source
+    /// CA bundle for verifying the source, even with --insecure-skip-tls-verify
     #[arg(long, value_name = "FILE")]
     from_ca_file: Option<PathBuf>,
     /// Client certificate for the source
@@ -24,14 +24,16 @@ pub(crate) struct SourceCredentials {
 }
 
 impl SourceCredentials {
+    /// Only the credentials that these flags give.
     pub(crate) fn options(&self, urls: &str, options: &Options) -> Options {
-        let mut options = options.for_cluster(urls);
-        options.username.clone_from(&self.from_username);
-        options.ca_file.clone_from(&self.from_ca_file);
-        options.cert_file.clone_from(&self.from_cert_file);
-        options.key_file.clone_from(&self.from_key_file);
-        options.pin = Some(ClusterPin::default());
-        options
+        let mut source = options.for_cluster(urls);
+        source.username.clone_from(&self.from_username);
+        source.ca_file.clone_from(&self.from_ca_file);
+        source.cert_file.clone_from(&self.from_cert_file);
+        source.key_file.clone_from(&self.from_key_file);
+        source.grpc.skips_verification = self.skips_verification(options);
+        source.pin = Some(ClusterPin::default());
+        source
     }
 
     /// The global credentials, with those replaced that these flags give. An exact copy has the
@@ -49,7 +51,15 @@ impl SourceCredentials {
             source.username.clone_from(&self.from_username);
         }
         source.ca_file = self.from_ca_file.clone().or(source.ca_file);
+        source.grpc.skips_verification = self.skips_verification(options);
+        // etcd has no HTTP/3.
+        source.http3 = false;
         source
+    }
+
+    /// `--insecure-skip-tls-verify` covers the source too, unless a CA is given for it.
+    const fn skips_verification(&self, options: &Options) -> bool {
+        options.grpc.skips_verification && self.from_ca_file.is_none()
     }
 }
 

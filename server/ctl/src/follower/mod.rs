@@ -1,4 +1,4 @@
-//! The parts with which `import --from-v3` and `move` follow a running cluster.
+//! The parts with which `import --from-v3` and `move` copy from a running cluster.
 
 pub(crate) mod activity;
 pub(crate) mod cluster;

@@ -1,11 +1,11 @@
-//! A watch on the source that delivers the events of every revision, or else reports a gap.
+//! A watch of all the source's keys that delivers the events of every revision, or else reports a gap.
 
-use futures_util::{FutureExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
 use quorate_client::v3::KeyRange;
 use quorate_proto as pb;
 use quorate_proto::watch_request::RequestUnion;
-use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 use tonic::{Status, Streaming};
 
 use super::cluster::Cluster;
@@ -22,10 +22,9 @@ pub(crate) enum Update {
 }
 
 pub(crate) struct SourceWatch {
-    requests: mpsc::Sender<pb::WatchRequest>,
+    /// Dropping this ends the stream of requests, which would otherwise keep the call open.
+    _keep_open: oneshot::Sender<()>,
     responses: Streaming<pb::WatchResponse>,
-    /// Whether all keys are watched, so that every revision has an event.
-    is_complete: bool,
     revision: i64,
     /// The source's revision when it sent the last response.
     latest: i64,
@@ -36,34 +35,29 @@ pub(crate) struct SourceWatch {
 }
 
 impl SourceWatch {
-    pub(crate) async fn open(source: &Cluster, prefix: &[u8], revision: i64) -> Result<Self> {
-        Self::create(source, prefix, revision, false).await
+    pub(crate) async fn open(source: &Cluster, _: &[u8], revision: i64) -> Result<Self> {
+        Self::create(source, revision, false).await
     }
 
-    /// Watches all keys. For a watch that is behind, etcd otherwise puts a thousand revisions of
-    /// any size into one message. But fragments cost it much time in a revision of many keys.
+    /// For a watch that is behind, etcd otherwise puts a thousand revisions of any size into one
+    /// message. But fragments cost it much time in a revision of many keys.
     pub(crate) async fn open_in_fragments(source: &Cluster, revision: i64) -> Result<Self> {
-        Self::create(source, b"", revision, true).await
+        Self::create(source, revision, true).await
     }
 
-    async fn create(
-        source: &Cluster,
-        prefix: &[u8],
-        revision: i64,
-        fragment: bool,
-    ) -> Result<Self> {
+    async fn create(source: &Cluster, revision: i64, fragment: bool) -> Result<Self> {
         let create = pb::WatchCreateRequest {
             fragment,
-            ..KeyRange::prefix(prefix).watch_request(revision + 1)
+            ..KeyRange::prefix(b"").watch_request(revision + 1)
         };
-        let (requests, mut receiver) = mpsc::channel(1);
-        send(&requests, RequestUnion::CreateRequest(create));
-        let unsent = stream::poll_fn(move |context| receiver.poll_recv(context));
-        let responses = source.stream("/etcdserverpb.Watch/Watch", unsent).await?;
+        let request_union = Some(RequestUnion::CreateRequest(create));
+        let (keep_open, closed) = oneshot::channel();
+        let requests = stream::iter([pb::WatchRequest { request_union }]);
+        let requests = requests.chain(stream::pending()).take_until(closed);
+        let responses = source.stream("/etcdserverpb.Watch/Watch", requests).await?;
         Ok(Self {
-            requests,
+            _keep_open: keep_open,
             responses,
-            is_complete: prefix.is_empty(),
             revision,
             latest: revision,
             unfinished: Vec::new(),
@@ -74,15 +68,6 @@ impl SourceWatch {
     /// The revisions that the source had not yet sent with its last response.
     pub(crate) const fn lag(&self) -> i64 {
         self.latest - self.revision
-    }
-
-    pub(crate) fn request_progress(&self) {
-        if !self.is_complete {
-            send(
-                &self.requests,
-                RequestUnion::ProgressRequest(Default::default()),
-            );
-        }
     }
 
     /// Waits for the next batch of events, or for the end of the watch. Cancel-safe.
@@ -124,10 +109,6 @@ impl SourceWatch {
         if response.canceled {
             return Err(Update::Ended);
         }
-        // A progress notification: no watched key has changed up to its revision.
-        if response.events.is_empty() && !response.created && !self.is_complete {
-            self.revision = (self.revision).max(response.header.unwrap_or_default().revision);
-        }
         self.latest = response.header.unwrap_or_default().revision;
         self.unfinished.extend(response.events);
         let open = self.unfinished.last().filter(|_| response.fragment);
@@ -135,7 +116,8 @@ impl SourceWatch {
         let finished = self.unfinished.partition_point(|it| revision_of(it) < open);
         for event in self.unfinished.drain(..finished) {
             let revision = revision_of(&event);
-            if self.is_complete && revision - self.revision > 1 {
+            // Every revision has an event.
+            if revision - self.revision > 1 {
                 return Err(Update::Gap);
             }
             self.revision = self.revision.max(revision);
@@ -150,10 +132,4 @@ impl SourceWatch {
 
 pub(crate) fn revision_of(event: &pb::Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
-}
-
-/// Drops a request if the previous one is still unsent.
-fn send(requests: &mpsc::Sender<pb::WatchRequest>, request: RequestUnion) {
-    let request_union = Some(request);
-    let _ = requests.try_send(pb::WatchRequest { request_union });
 }

@@ -1,9 +1,8 @@
-//! Copies the source's users and roles to the target, for `import --follow` and `move run`. etcd's
-//! Auth API does not return password hashes, so they are read from a snapshot of the source. That
-//! is expensive, and so happens only when a cheap fingerprint, the *version*, has changed.
+//! Copies etcd's users and roles to the target of a move. etcd's Auth API does not return password
+//! hashes, so they are read from a snapshot of the source. That is expensive, and so happens only
+//! when a cheap fingerprint, the *version*, has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -18,10 +17,6 @@ use tokio::task::spawn_blocking;
 use super::cluster::Cluster;
 use super::{policy, snapshot};
 use crate::error::{Error, Result};
-use crate::output::errln;
-use crate::snapshot::input::Input;
-
-const SKIP: &str = "or pass --skip-users and create the users yourself";
 
 /// Sends an auth request. "Already exists" and "not found" are transient errors here: they follow a
 /// repeated request or a concurrent change, and the next attempt lists the names again.
@@ -41,16 +36,13 @@ pub(crate) enum SyncTrigger {
     /// Keys are about to be written. They must not arrive before the rules that protect them.
     Write,
     Tick,
-    /// The final verification, which must miss no change.
+    /// The last copy before a switch, which must miss no change.
     Cutover,
 }
 
 pub(crate) struct Users<'a> {
     source: &'a Cluster,
     target: &'a Cluster,
-    can_log_in: bool,
-    /// Whether the target must equal the source, even if that turns authentication off.
-    is_exact: bool,
     /// The [`Self::version`] that was last copied.
     copied: Option<Vec<u8>>,
     /// Whether the version changes with each password, which it does not with etcd 3.4.
@@ -59,51 +51,15 @@ pub(crate) struct Users<'a> {
 }
 
 impl<'a> Users<'a> {
-    pub(crate) fn new(source: &'a Cluster, target: &'a Cluster, can_log_in: bool) -> Self {
+    /// The target will equal the source, even if that turns its authentication off.
+    pub(crate) fn exact(source: &'a Cluster, target: &'a Cluster) -> Self {
         Self {
             source,
             target,
-            can_log_in,
-            is_exact: false,
             copied: None,
             detects_passwords: true,
             auth: Arc::default(),
         }
-    }
-
-    pub(crate) fn exact(source: &'a Cluster, target: &'a Cluster) -> Self {
-        Self {
-            is_exact: true,
-            ..Self::new(source, target, true)
-        }
-    }
-
-    /// Whether to copy the users. False if only the target has authentication on, because the copy
-    /// would replace the users that protect it. Fails if the import lacks the credentials.
-    pub(crate) async fn can_copy(&self) -> Result<bool> {
-        if !policy::is_enabled(self.source).await? {
-            return Ok(!policy::is_enabled(self.target).await?);
-        }
-        match self.source.retry(pb::AuthUserListRequest {}).await {
-            Ok(_) => {}
-            Err(error) if error.kind == ErrorKind::PermissionDenied => {
-                let advice = "to copy users, --from-username must have the root role";
-                return Err(Error::new(format!("{advice}; {SKIP}")));
-            }
-            Err(error) => return Err(self.source.explain(&error)),
-        }
-        if !self.can_log_in && self.target.options.cert_file.is_none() {
-            return Err(Error::new(format!(
-                "once the users are copied, the cluster needs root's credentials: pass --username \
-                 or --cert-file, {SKIP}"
-            )));
-        }
-        Ok(true)
-    }
-
-    pub(crate) async fn exist_in_target(&self) -> Result<bool> {
-        let (users, roles) = names(self.target).await?;
-        Ok(!users.is_empty() || !roles.is_empty())
     }
 
     pub(crate) async fn sync(&mut self, trigger: SyncTrigger) -> Result<()> {
@@ -133,15 +89,13 @@ impl<'a> Users<'a> {
         // `copied` is cleared first, because a failed write may be partly applied in the target.
         let is_equal = self.copied.take().is_some() && auth == self.auth;
         let was_turned_off = !auth.is_enabled() && policy::is_enabled(self.target).await?;
-        if was_turned_off && self.is_exact {
+        if was_turned_off {
             call(self.target, pb::AuthDisableRequest {}).await?;
-            self.write(&auth).await?;
-        } else if was_turned_off {
-            errln!("Warning: the source has turned authentication off; the cluster keeps it on");
-        } else if !is_equal {
+        }
+        if was_turned_off || !is_equal {
             self.write(&auth).await?;
         }
-        if self.is_exact && self.detects_passwords {
+        if self.detects_passwords {
             self.catch_up_revision().await?;
         }
         (self.copied, self.auth) = (Some(version), auth);
@@ -193,24 +147,8 @@ impl<'a> Users<'a> {
     }
 
     async fn download(&self) -> Result<Arc<Auth>> {
-        let file = snapshot::download(self.source, "Reading users", None).await;
-        if self.is_exact {
-            let read = spawn_blocking(|| Inventory::read_auth(file?).map_err(Error::new));
-            return read.await.map_err(Error::new)?;
-        }
-        let file = file.map_err(|error| match error.is_transient() {
-            true => error,
-            false => Error::new(format!("{error}, {SKIP}")),
-        })?;
-        let read = spawn_blocking(move || {
-            let input = Input::from_file(file, Path::new("the source's snapshot"), true)
-                .map_err(|error| Error::new(format!("{error}, {SKIP}")))?;
-            let mut edits = Vec::new();
-            for record in input.into_contents().records {
-                edits.extend(record.map_err(Error::new)?.to_auth_edit());
-            }
-            Ok(Arc::<Auth>::default().edited(&edits))
-        });
+        let file = snapshot::download(self.source, "Reading users", None).await?;
+        let read = spawn_blocking(|| Inventory::read_auth(file).map_err(Error::new));
         read.await.map_err(Error::new)?
     }
 

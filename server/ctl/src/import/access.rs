@@ -20,7 +20,7 @@ const OVERRIDE: &str = "or pass --allow-wider-access";
 const FINDINGS_MAX: usize = 5;
 
 pub(super) struct AccessCheck {
-    pub(super) source: Policy,
+    source: Policy,
     /// If its rules could not all be read, it is assumed to allow everything.
     target: Policy,
     /// The target's users whose access is compared, by name. A guest is the user `None`.

@@ -21,15 +21,12 @@ use crate::v2::subtree::{self, parse_key};
 #[command(next_help_heading = "With --from or --from-v3")]
 #[group(conflicts_with_all = ["file", "from_data_dir"])]
 // clap adds no flag to the group of a struct that flattens another.
-#[group(args = ["follow", "skip_users", "hidden"])]
+#[group(args = ["follow", "hidden"])]
 #[group(args = ["from_username", "from_ca_file", "from_cert_file", "from_key_file"])]
 pub(super) struct SourceOptions {
-    /// Keep copying changes until interrupted, then copy the rest and verify
+    /// Keep copying changes until interrupted, then copy the rest and verify (v2 only)
     #[arg(long)]
     pub(super) follow: bool,
-    /// With --from-v3 --follow, leave the cluster's users and roles as they are
-    #[arg(long, requires_all = ["follow", "from_v3"])]
-    pub(super) skip_users: bool,
     /// Also copy this hidden path, which listings omit (repeatable, v2 only)
     #[arg(long, value_name = "PATH", value_parser = parse_key)]
     pub(super) hidden: Vec<Path>,

@@ -7,12 +7,14 @@ use serde_json::json;
 use tonic::Code;
 
 use super::{Ctl, on, value};
-use crate::support::errors;
+use crate::support::cluster::Cluster;
 use crate::support::process::Process;
+use crate::support::tls_files::TlsFiles;
 use crate::support::v3::{
     assert_fails, connect, enable_auth, get, grant, op, put, put_request, range_request, revoke,
     txn_request,
 };
+use crate::support::{assert_contains, errors};
 
 fn import(source: &Process, target: &Process, flags: &str) -> String {
     on(
@@ -21,7 +23,7 @@ fn import(source: &Process, target: &Process, flags: &str) -> String {
     )
 }
 
-pub(super) async fn contents(client: &GrpcClient) -> (i64, Vec<pb::KeyValue>) {
+async fn contents(client: &GrpcClient) -> (i64, Vec<pb::KeyValue>) {
     let response = client
         .range(range_request("\0", "\0"))
         .await
@@ -112,6 +114,7 @@ async fn existing_keys_change_only_on_request() {
     let before = contents(&to).await;
     let line = |flags: &str| import(&source, &target, flags);
     ctl.fails(&line(""), "different contents at app/both;");
+    ctl.fails(&line("--follow"), "use `quoratectl move`");
     ctl.fails(&line("--prefix=app0 --prune"), "--prune would delete all");
     ctl.fails(&import(&target, &target, ""), "the same cluster");
     grant(&from, 255, 900).await;
@@ -138,6 +141,42 @@ async fn only_root_may_import() {
     ctl.fails(&line(""), "user name is empty");
     ctl.fails(&line("--username=app:secret"), "permission denied");
     assert_eq!(ctl.json(&line("--username=root:secret"))["keys"], 1);
+}
+
+#[test]
+fn an_import_refuses_endpoints_of_two_clusters() {
+    let ctl = Ctl::new();
+    let servers = ["source", "target", "other"].map(|name| ctl.serve(name));
+    let [source, target, other] = servers.each_ref().map(|it| it.address);
+    let line = format!("--endpoints={target},{other} import --from-v3={source}");
+    ctl.fails(&line, "two clusters");
+    for flag in ["--from", "--from-v3"] {
+        let line = format!("--endpoints={target} import {flag}={other},{source}");
+        ctl.fails(&line, "two clusters");
+    }
+}
+
+#[tokio::test]
+async fn skipping_verification_covers_the_source_unless_it_has_a_ca() {
+    let ctl = Ctl::new();
+    let mut clusters = [(); 2].map(|()| Cluster::new(1, &["--auto-tls"]));
+    let [source, target] = (clusters.each_ref()).map(|it| format!("https://{}", it.addresses()[0]));
+    for (cluster, url) in clusters.iter_mut().zip([&source, &target]) {
+        let urls = ["listen", "advertise"].map(|it| format!("--{it}-client-urls={url}"));
+        cluster.set_flags(0, urls.to_vec());
+        cluster.run_until_logged(0, "ready to serve").await;
+    }
+    let at = |url, line: &str| format!("--insecure-skip-tls-verify --endpoints={url} {line}");
+    ctl.run(&at(&source, "put /a 1"));
+    let files = TlsFiles::new();
+    let other_ca = files.flag("from-ca-file", "ca");
+    for flag in ["--from-v3", "--from"] {
+        let line = at(&target, &format!("import {flag}={source} --dry-run"));
+        assert_eq!(ctl.json(&line)["write"], json!(["/a"]));
+        let output = ctl.command(&format!("{line} {other_ca}")).output().unwrap();
+        assert!(!output.status.success(), "{output:?}");
+        assert_contains(&String::from_utf8_lossy(&output.stderr), "certificate");
+    }
 }
 
 #[tokio::test]

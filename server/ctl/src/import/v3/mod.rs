@@ -3,8 +3,6 @@
 //! The source is read into memory and compared with the target before the first write, so a refused
 //! import changes nothing. Every write can be repeated, so running it again resumes an import.
 
-mod follow;
-mod omissions;
 mod plan;
 
 use std::collections::BTreeSet;
@@ -35,6 +33,12 @@ struct Snapshot {
 
 impl Import {
     pub(super) async fn copy_v3(&self, urls: &str, options: &Options) -> Result<()> {
+        if self.remote.follow {
+            return Err(Error::new(
+                "--follow works only with --from, for v2 keys; to keep copying from a running etcd \
+                 3, use `quoratectl move`",
+            ));
+        }
         let source = self.remote.credentials.options(urls, options);
         let source = Cluster::new("source", &source, advise).await?;
         let target = Cluster::new("target", options, advise).await?;
@@ -43,9 +47,6 @@ impl Import {
             return Err(Error::new(
                 "--from-v3 and --endpoints name the same cluster",
             ));
-        }
-        if self.remote.follow {
-            return follow::run(self, source, target, options.is_json()).await;
         }
         errln!(
             "Note: users, roles, earlier revisions and etcd's v2 keys are not copied. Leases start \
@@ -66,7 +67,10 @@ impl Import {
             let keys = kvs.iter().map(|kv| &*kv.key);
             access.check(keys).map_err(note_nothing_changed)?;
         }
-        let plan = self.plan_v3(&target, &snapshot).await?;
+        let plan = Plan::new("Comparing", &target, self, &snapshot).await?;
+        plan.check_leases()?;
+        plan.check_sizes(&target).await?;
+        self.check_conflicts(name_keys(&plan.conflicts))?;
         if self.dry_run {
             plan.print(options.is_json());
             return Ok(());
@@ -100,15 +104,6 @@ impl Import {
             outln!("Imported and verified {keys} and {leases} at revision {revision}");
         }
         Ok(())
-    }
-
-    /// Fails if the target would refuse a part of the plan. Changes nothing.
-    async fn plan_v3<'a>(&self, target: &Cluster, snapshot: &'a Snapshot) -> Result<Plan<'a>> {
-        let plan = Plan::new("Comparing", target, self, snapshot).await?;
-        plan.check_leases()?;
-        omissions::check_sizes(target, snapshot.revision, &plan.writes).await?;
-        self.check_conflicts(name_keys(&plan.conflicts))?;
-        Ok(plan)
     }
 
     async fn read_v3(&self, source: &Cluster) -> Result<Snapshot> {
@@ -156,12 +151,8 @@ impl Import {
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "others need no advice")]
-fn advise(kind: ErrorKind, waits: bool) -> &'static str {
+const fn advise(kind: ErrorKind, _: bool) -> &'static str {
     match kind {
-        _ if waits && (kind.is_denial() || kind == ErrorKind::StaleToken) => {
-            "; its authentication has changed. Give this import access there, or start it \
-             again with root as --from-username"
-        }
         ErrorKind::NoUser | ErrorKind::PermissionDenied => {
             "; --from-username must be able to read the source, and --username must be root \
              in the target"

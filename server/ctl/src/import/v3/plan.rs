@@ -6,20 +6,25 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use quorate_client::v3::KeyRange;
+use quorate_health::status::MemberStatus;
 use quorate_proto as pb;
 use quorate_util::text::{byte_size, counted};
 use serde_json::json;
 
 use super::Snapshot;
+use crate::client::{Client, Request};
 use crate::error::{Error, Result};
 use crate::follower::cluster::Cluster;
 use crate::follower::leases::{self, Leases};
 use crate::follower::{CONCURRENCY, name_keys};
 use crate::import::Import;
-use crate::output::{self, outln};
+use crate::output::{self, errln, outln};
 
 /// A request holds this much, or one larger key.
-pub(super) const BATCH_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 256 << 10;
+
+/// How far a member lets an import's request exceed `--max-request-bytes`.
+const METADATA_BYTES: usize = 128;
 
 #[derive(Default)]
 pub(super) struct Plan<'a> {
@@ -27,7 +32,7 @@ pub(super) struct Plan<'a> {
     is_behind: bool,
     grants: Leases,
     revokes: BTreeSet<i64>,
-    pub(super) writes: Vec<&'a pb::KeyValue>,
+    writes: Vec<&'a pb::KeyValue>,
     deletes: Vec<Bytes>,
     pub(super) conflicts: Vec<&'a Bytes>,
     /// A lease that the target has with a shorter TTL.
@@ -88,6 +93,34 @@ impl<'a> Plan<'a> {
             )));
         }
         Ok(())
+    }
+
+    /// Fails if the target would refuse one of the keys for its size.
+    pub(super) async fn check_sizes(&self, target: &Cluster) -> Result<()> {
+        let client = Client::new(&target.options).await?;
+        let status = client.send(Request::get("/admin/status")).await;
+        let status = status.and_then(|it| it.json::<MemberStatus>());
+        let Some((limit, _)) = status.ok().and_then(|it| it.request_limits) else {
+            errln!(
+                "Note: the cluster does not report its --max-request-bytes, so sizes are unchecked"
+            );
+            return Ok(());
+        };
+        let is_too_large = |kv: &pb::KeyValue| {
+            let request = pb::ImportRequest {
+                revision: self.revision.saturating_add(1),
+                kvs: vec![kv.clone()],
+            };
+            request.encoded_len() > limit + METADATA_BYTES
+        };
+        let too_large = self.writes.iter().filter(|it| is_too_large(it));
+        match name_keys(too_large.map(|it| &it.key)) {
+            Some(names) => Err(Error::new(format!(
+                "the request is too large for {names}, since the cluster allows {limit} bytes; \
+                 raise quorate's --max-request-bytes to etcd's. Nothing was changed"
+            ))),
+            None => Ok(()),
+        }
     }
 
     pub(super) async fn apply(&self, target: &Cluster) -> Result<()> {
@@ -173,7 +206,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-pub(super) async fn delete(target: &Cluster, keys: impl Iterator<Item = &Bytes>) -> Result<()> {
+async fn delete(target: &Cluster, keys: impl Iterator<Item = &Bytes>) -> Result<()> {
     let deletes = stream::iter(keys).map(|key| target.call(KeyRange::single(key).delete_request()));
     let responses = deletes.buffer_unordered(CONCURRENCY);
     responses.map_ok(drop).try_collect().await
