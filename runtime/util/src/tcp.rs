@@ -39,9 +39,23 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     })
 }
 
-/// Like [`listen`], but a wildcard covers only its own family.
-pub fn listen_one_family(address: SocketAddr) -> io::Result<TcpListener> {
-    bind(address, true)
+/// Like [`listen`], but a wildcard covers only its own family if one of `others` has the same port
+/// in the other family.
+pub fn listen_beside<'a>(
+    address: SocketAddr,
+    mut others: impl Iterator<Item = &'a SocketAddr>,
+) -> io::Result<TcpListener> {
+    match others.any(|it| it.port() == address.port() && it.is_ipv4() != address.is_ipv4()) {
+        true => bind(address, true),
+        false => listen(address),
+    }
+}
+
+/// Whether an error of [`listen`] means that the machine lacks the address or its family.
+#[must_use]
+pub fn is_absent(error: &io::Error) -> bool {
+    let no_family = rustix::io::Errno::AFNOSUPPORT.raw_os_error();
+    error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(no_family)
 }
 
 fn bind(address: SocketAddr, is_v6_only: bool) -> io::Result<TcpListener> {

@@ -3,7 +3,6 @@
 //! All connections go to one endpoint until it fails; new connections then fail over. Connections
 //! to a failed member are closed, because only the client knows whether a retry is safe.
 
-mod activity;
 mod pool;
 mod source;
 mod verify;
@@ -16,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_client::tcp::connect as connect_tcp;
+use quorate_util::activity::{self, LastActivity};
 use quorate_util::zones::resolvable;
 use quorate_util::{DnsCache, LogThrottle, random};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
@@ -26,7 +26,6 @@ use tracing::{debug, info, warn};
 use crate::config::gateway::Options;
 use crate::net::tcp;
 use crate::sync::lock;
-use activity::LastActivity;
 use pool::{Endpoint, Pool};
 use source::{Endpoints, SourceError};
 use verify::Verifier;

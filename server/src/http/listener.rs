@@ -90,7 +90,7 @@ impl Listeners {
                         bound.is_http_only |= url.is_http_only;
                         is_open = true;
                     }
-                    Err(error) if is_absent(&error) => {
+                    Err(error) if tcp::is_absent(&error) => {
                         first_error.get_or_insert(BindError { address, error });
                     }
                     Err(error) => return Err(BindError { address, error }),
@@ -262,12 +262,6 @@ fn explain(error: &io::Error) -> String {
     }
 }
 
-/// Whether the error means that the machine lacks the address or its family.
-fn is_absent(error: &io::Error) -> bool {
-    let no_family = rustix::io::Errno::AFNOSUPPORT.raw_os_error();
-    error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(no_family)
-}
-
 fn get_or_bind<'a>(
     listeners: &'a mut Vec<Listener>,
     address: &Address,
@@ -276,15 +270,9 @@ fn get_or_bind<'a>(
     if let Some(known) = listeners.iter().position(|bound| bound.address == *address) {
         return Ok(&mut listeners[known]);
     }
-    let shares_port_with_other_family = |own: &SocketAddr| {
-        let mut others = all.iter().flat_map(|url| &url.addresses);
-        others.any(|other| other.port() == own.port() && other.is_ipv4() != own.is_ipv4())
-    };
+    let others = all.iter().flat_map(|url| &url.addresses);
     let listener = match address {
-        Address::Tcp(own) if shares_port_with_other_family(own) => {
-            Acceptor::Tcp(tcp::listen_one_family(*own)?)
-        }
-        Address::Tcp(own) => Acceptor::Tcp(tcp::listen(*own)?),
+        Address::Tcp(own) => Acceptor::Tcp(tcp::listen_beside(*own, others)?),
         Address::Udp(_) => return Err(io::ErrorKind::Unsupported.into()),
         Address::Unix(path) => Acceptor::unix(path)?,
     };

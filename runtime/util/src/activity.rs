@@ -12,16 +12,19 @@ use tokio::time::Instant;
 
 use crate::sync::lock;
 
+/// When a connection was last read.
 #[derive(Debug, Default)]
-pub(super) struct LastActivity(Mutex<Option<Instant>>);
+pub struct LastActivity(Mutex<Option<Instant>>);
 
 impl LastActivity {
-    pub(super) fn last(&self) -> Option<Instant> {
+    /// `None` before the first read.
+    pub fn last(&self) -> Option<Instant> {
         *lock(&self.0)
     }
 }
 
-pub(super) fn track<'a>(
+/// Wraps a connection, so that each read is recorded in `activity`.
+pub fn track<'a>(
     stream: &'a mut TcpStream,
     activity: &'a LastActivity,
 ) -> Join<TrackedReader<'a>, WriteHalf<'a>> {
@@ -29,8 +32,9 @@ pub(super) fn track<'a>(
     join(TrackedReader { reader, activity }, writer)
 }
 
+/// The reading half of [`track`].
 #[derive(Debug)]
-pub(super) struct TrackedReader<'a> {
+pub struct TrackedReader<'a> {
     reader: ReadHalf<'a>,
     activity: &'a LastActivity,
 }
