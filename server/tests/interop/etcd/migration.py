@@ -4,6 +4,7 @@
 import hashlib
 import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 from launcher import (
+    TIMEOUT,
     Cluster,
     Member,
     argument_parser,
@@ -21,9 +23,10 @@ from launcher import (
     run,
     run_cases,
 )
-from routes import Follower, Only, ctl, etcd_tool, minor_version, restore, save, start
-from workload import ROOT_PASSWORD, USERS, Client, Workload
+from routes import Only, ctl, etcd_tool, minor_version, moving_one_way, restore, save, start
+from workload import ALL, ROOT_PASSWORD, USERS, Client, Workload
 
+HERE = Path(__file__).resolve().parent
 ROOT = f"--user=root:{ROOT_PASSWORD}"
 FAST = ["--bcrypt-cost=4"]
 # Keeps recent writes out of etcd's database, so that only its WAL has them.
@@ -189,36 +192,63 @@ def swap_three_members(server, etcd, seed):
         assert "have diverged" in run(server, *first.command[1:], succeeds=False).stderr
 
 
-def follow_through_failures(server, etcd, seed):
+def move_one_way(server, etcd, seed):
     workload = Workload(seed, minor_version=minor_version(etcd))
-    with Cluster(etcd, 3, FAST) as source, Cluster(server) as target:
+    with Cluster(etcd, 1, FAST) as source, Cluster(server, 1) as target:
         client = Client(source)
         workload.run(client, 100)
         client.enable_auth()
-        with Follower(source, target, f"--from-username=root:{ROOT_PASSWORD}") as follower:
-            follower.expect("Following changes")
-            workload.run(client, 50, changes_users=False)
-            source.members[0].stop()
-            target.members[0].stop()
-            eventually("a write", lambda: "error" not in Client(source).call("kv/put", key="YQ=="))
-            follower.expect(f"Copied revision {Client(source).revision()}; lag 0")
-            # The follower's watch ends, and what it misses is compacted.
-            follower.child.send_signal(signal.SIGSTOP)
-            source.stop(signal.SIGKILL)
-            start(source, etcd)
-            client = Client(source)
-            workload.run(client, 50, changes_users=False)
-            workload.compact(client)
-            seen = len(follower.output())
-            follower.child.send_signal(signal.SIGCONT)
+        with moving_one_way(source, target, ROOT):
+            workload.run(client, 100, changes_users=False)
             client.ok("auth/role/add", name="late")
-            eventually("a comparison", lambda: "comparing all keys" in follower.output()[seen:])
-            workload.run(client, 50, changes_users=False)
-            follower.expect(f"Copied revision {client.revision()}; lag 0")
-            workload.run(client, 10, changes_users=False)
-            follower.cut_over()
-        same(Client(target).dump(), client.dump())
-        assert Client(target).revision() > client.revision()
+            expected = client.dump()
+        same(Client(target).dump(), expected)
+
+
+def put(cluster, value):
+    response = Client(cluster).ok("kv/put", key=b64("key"), value=b64(value))
+    return int(response["header"]["revision"])
+
+
+def values(cluster):
+    return [kv["value"] for kv in Client(cluster).ok("kv/range", **ALL)["kvs"]]
+
+
+def the_manual_keeps_the_revision_from_falling(server, etcd, _):
+    manual = (HERE / "../../../../docs/migrating-from-etcd.md").read_text()
+    section = manual.partition("### Return to etcd's old data")[2].partition("\n#")[0]
+    flags = re.search(r"--bump-revision N --mark-compacted", section)[0]
+    with Cluster(etcd, 1) as cluster:
+        old = put(cluster, "old")
+        cluster.terminate()
+        start(cluster, server, "--import-etcd-data")
+        newest = put(cluster, "new")
+        cluster.terminate()
+        start(cluster, etcd)
+        assert Client(cluster).revision() == old < newest
+        tool = etcd_tool(etcd)
+        # As the manual says, older releases lack the flags.
+        if tool.name == "etcdutl":
+            file = save(etcd, cluster)
+            cluster.terminate()
+            restore(cluster, tool, file, *flags.replace("N", str(newest)).split())
+            start(cluster, etcd)
+            assert Client(cluster).revision() > newest
+            equal(values(cluster), [b64("old")])
+
+
+def etcd_refuses_a_directory_that_our_etcdutl_has_restored(server, etcd, _):
+    tool = new_directory() / "etcdutl"
+    tool.symlink_to(Path(server).resolve().with_name("quoratectl"))
+    with Cluster(server, 1) as cluster:
+        put(cluster, "kept")
+        file = save(etcd, cluster)
+        cluster.terminate()
+        restore(cluster, tool, file)
+        start(cluster, etcd, wait=False)
+        assert cluster.members[0].child.wait(TIMEOUT) != 0
+        start(cluster, server)
+        equal(values(cluster), [b64("kept")])
 
 
 def v2_and_v3_together(server, etcd, _):
@@ -292,9 +322,12 @@ def main():
     arguments = parser.parse_args()
     if arguments.fixtures:
         return write_fixtures(arguments.etcd, arguments.fixtures)
-    seeded = [killed_directories, snapshots_there_and_back, swap_three_members]
-    seeded.append(follow_through_failures)
-    fixed = [passwords_from_quorate_work_in_etcd]
+    seeded = [killed_directories, snapshots_there_and_back, swap_three_members, move_one_way]
+    fixed = [
+        passwords_from_quorate_work_in_etcd,
+        the_manual_keeps_the_revision_from_falling,
+        etcd_refuses_a_directory_that_our_etcdutl_has_restored,
+    ]
     if minor_version(arguments.etcd) < 6:
         fixed.append(v2_and_v3_together)
     for seed in range(arguments.seed, arguments.seed + arguments.seeds):

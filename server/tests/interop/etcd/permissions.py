@@ -8,7 +8,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 from launcher import Cluster, argument_parser, b64, new_directory, run_cases
-from routes import Follower, ctl, etcd_tool, restore, save, start
+from routes import ctl, etcd_tool, moving_one_way, restore, save, start
 from workload import ROOT_PASSWORD, Client
 
 ROOT = f"--user=root:{ROOT_PASSWORD}"
@@ -109,13 +109,15 @@ def no_route_changes_a_decision(server, etcd, seed):
     rng = random.Random(seed)
     ranges = sorted({(key, b"") for key in KEYS} | {(b"\0", b"\0"), *rng.sample(RANGES, 8)})
     with Cluster(etcd, 1, ["--bcrypt-cost=4"]) as source, Cluster(server, 1) as target:
-        roles = populate(Client(source), rng)
-        expected = allowed(source, ranges)
-        assert ("guest", "write", b"\0", b"\0") in expected
-        with Follower(source, target, f"--from-username=root:{ROOT_PASSWORD}") as follower:
-            follower.expect("Following changes")
-            follower.cut_over()
-        check("--follow", target, ranges, expected)
+        # The users come after the snapshot, so that `move run` has to copy them.
+        with moving_one_way(source, target, ROOT):
+            roles = populate(Client(source), rng)
+            expected = allowed(source, ranges)
+            assert ("guest", "write", b"\0", b"\0") in expected
+        check("a move", target, ranges, expected)
+        # etcd is unhealthy until its fence is removed.
+        start(source, etcd, wait=False)
+        ctl(server, f"--endpoints={source.endpoints}", ROOT, "alarm", "disarm")
         # An import that keeps quorate's users must know that these roles allow nothing in etcd.
         void = ["from-empty", "unknown-type"]
         for role in void:

@@ -1,6 +1,6 @@
 """The routes between etcd and quorate, as docs/migrating-from-etcd.md describes them."""
 
-import signal
+import contextlib
 from pathlib import Path
 
 from launcher import Process, new_directory, run
@@ -58,12 +58,25 @@ class Only:
         self.running = lambda: [member]
 
 
-class Follower(Process):
-    def __init__(self, source, target, *flags):
-        endpoints = f"--endpoints={target.endpoints}"
-        command = ["import", f"--from-v3={source.endpoints}", "--follow", *flags]
-        super().__init__(f"{target.binary}ctl", "--total-timeout=10s", endpoints, *command)
+@contextlib.contextmanager
+def moving_one_way(source, target, *credentials):
+    """Makes the target a copy of the source. After the block, stops etcd and finishes the move."""
+    server, state = target.binary, f"--state-dir={new_directory()}/move"
+    target.terminate()
+    restore(target, f"{server}ctl", save(source.binary, source, *credentials), "--for-move")
+    start(target, server)
+    stores = [f"--from={source.endpoints}", f"--to={target.endpoints}"]
+    with Process(f"{server}ctl", "move", "run", *stores, state, *credentials) as process:
 
-    def cut_over(self):
-        assert self.stop(signal.SIGINT) == 0, self.output()
-        assert "Imported and verified" in self.output(), self.output()
+        def is_ready():
+            status = ctl(server, "move", "status", state, succeeds=None)
+            if status.returncode:
+                raise OSError(status.stdout + status.stderr)
+            return True
+
+        process.until("a passing status", is_ready)
+        yield
+        process.until("a passing status", is_ready)
+        ctl(server, "move", "fence", "--yes", state)
+        source.terminate()
+        ctl(server, "move", "finish", "--yes", state)

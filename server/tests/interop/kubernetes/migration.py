@@ -7,7 +7,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 from apiserver import ApiServer, config_map, name_of, version_of
-from interop.etcd.routes import Follower, etcd_tool, restore, save, start
+from interop.etcd.routes import etcd_tool, moving_one_way, restore, save, start
 from launcher import Cluster, argument_parser, equal, run_cases
 
 ETCD = shutil.which("etcd")
@@ -98,14 +98,11 @@ def snapshot(server):
         go_back(cluster, controller, check(cluster, controller, expected))
 
 
-def follow(server):
-    with Cluster(ETCD) as source, Cluster(server) as target, Follower(source, target) as follower:
-        with ApiServer(source) as api:
+def move(server):
+    with Cluster(ETCD) as source, Cluster(server) as target:
+        with moving_one_way(source, target), ApiServer(source) as api:
             controller = Controller(api)
             expected = objects(api, controller)
-            follower.expect("Following changes")
-        follower.cut_over()
-        source.terminate()
         go_back(target, controller, check(target, controller, expected))
 
 
@@ -113,9 +110,7 @@ def main():
     parser = argument_parser(__doc__)
     parser.add_argument("--short", action="store_true", help="test only the swap")
     arguments = parser.parse_args()
-    run_cases(
-        "migration", [swap] if arguments.short else [swap, snapshot, follow], arguments.server
-    )
+    run_cases("migration", [swap] if arguments.short else [swap, snapshot, move], arguments.server)
 
 
 if __name__ == "__main__":
