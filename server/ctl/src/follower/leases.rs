@@ -27,26 +27,13 @@ pub(crate) async fn read(
     ids: impl ExactSizeIterator<Item = &i64>,
 ) -> Result<Leases> {
     let progress = output::count_progress("Reading leases", Some(ids.len() as u64));
-    let reads = stream::iter(progress.wrap_iter(ids))
-        .map(async |&id| -> Result<_> { Ok((id, time_to_live(cluster, id).await?.granted_ttl)) });
+    let reads = stream::iter(progress.wrap_iter(ids)).map(async |&id| -> Result<_> {
+        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+        Ok((id, cluster.call(request).await?.granted_ttl))
+    });
     let mut leases: Leases = reads.buffer_unordered(CONCURRENCY).try_collect().await?;
     leases.retain(|_, ttl| *ttl > 0);
     Ok(leases)
-}
-
-pub(crate) async fn any_is_running(cluster: &Cluster, ids: &BTreeSet<i64>) -> Result<bool> {
-    let reads = stream::iter(ids).map(|&id| time_to_live(cluster, id));
-    // The leader may still know a lease whose keys another member has already deleted.
-    let is_running = async |lease: pb::LeaseTimeToLiveResponse| lease.ttl > 0;
-    reads
-        .buffer_unordered(CONCURRENCY)
-        .try_any(is_running)
-        .await
-}
-
-async fn time_to_live(cluster: &Cluster, id: i64) -> Result<pb::LeaseTimeToLiveResponse> {
-    let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-    cluster.call(request).await
 }
 
 pub(crate) async fn grant(cluster: &Cluster, leases: &Leases) -> Result<()> {
