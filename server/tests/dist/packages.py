@@ -24,6 +24,9 @@ from launcher import (
 
 BYTES_MAX = 30_000_000
 LISTEN_EVERYWHERE = "--listen-client-urls=http://0.0.0.0:2379"
+# In the order in which a removal stops them.
+SERVICES = ["quorate-move", "quorate-relay", "quorate-backup", "quorate"]
+WANTED = "etc/systemd/system/multi-user.target.wants"
 
 
 def is_healthy(address):
@@ -152,12 +155,19 @@ def debian_package_keeps_data(artifacts):
         return (root / "run/calls").read_text()
 
     equal(dpkg("--install", "/run/quorate.deb"), "daemon-reload\n")
-    for name in "quorate", "quorate-backup":
-        run("chroot", root, "systemd-analyze", "--man=no", "verify", f"{name}.service")
+    for name in SERVICES:
+        verified = run("chroot", root, "systemd-analyze", "--man=no", "verify", f"{name}.service")
+        # A misspelled setting is only a warning.
+        assert name not in verified.stderr, verified.stderr
+        mode = (root / "etc/default" / name).stat().st_mode & 0o777
+        equal(mode, 0o644 if name == "quorate" else 0o600)
+        (root / f"{WANTED}/{name}.service").symlink_to(f"/lib/systemd/system/{name}.service")
+    for name in "quorate", "quorate-backup", "quorate-move":
         run("chroot", root, "install", "-d", "-o", name, f"/var/lib/{name}/data")
     defaults = root / "etc/default/quorate"
     defaults.write_text("QUORATE_NAME=edited\n")
-    assert "try-restart quorate.service" in dpkg("--install", "/run/quorate.deb")
+    calls = dpkg("--install", "/run/quorate.deb")
+    equal(re.findall(r"(?:start|stop) (quorate\S*)\.service", calls), ["quorate", "quorate-backup"])
     equal(defaults.read_text(), "QUORATE_NAME=edited\n")
 
     # A refusal fails the installation, and restarts nothing.
@@ -170,10 +180,21 @@ def debian_package_keeps_data(artifacts):
     equal((root / "run/calls").read_text(), "daemon-reload\n")
     check.with_name("real").rename(check)
     assert "try-restart quorate.service" in dpkg("--configure", "quorate")
-    assert "stop quorate.service" in dpkg("--purge", "quorate")
-    for path in "usr/bin/quorate", "etc/default/quorate", "lib/systemd/system/quorate.service":
-        assert not (root / path).exists(), path
-    equal(len(list(root.glob("var/lib/quorate*/data"))), 2)
+    equal(re.findall(r"stop (\S+)\.service", dpkg("--purge", "quorate")), SERVICES)
+    for directory in "usr/bin", "etc/default", "lib/systemd/system", WANTED:
+        equal(list((root / directory).glob("quorate*")), [])
+    equal(len(list(root.glob("var/lib/quorate*/data"))), 3)
+
+
+def the_examples_for_a_move_have_valid_flags(artifacts):
+    package = new_directory()
+    run("dpkg-deb", "--extract", artifact(artifacts, "*.deb"), package)
+    for name in "quorate-move", "quorate-relay":
+        unit = (package / f"lib/systemd/system/{name}.service").read_text()
+        example = re.search(r'#ARGS="([^"]+)"', (package / "etc/default" / name).read_text())[1]
+        command = re.search(r"(?m)^ExecStart=/(.+)", unit)[1].replace("$ARGS", example)
+        program, *arguments = command.replace("\n#", " ").split()
+        run(package / program, *arguments, "--help")
 
 
 @contextlib.contextmanager
@@ -231,6 +252,7 @@ def main():
         image_serves_other_hosts_only_if_told,
         tarball_needs_only_glibc,
         debian_package_keeps_data,
+        the_examples_for_a_move_have_valid_flags,
         service_finds_the_memory_size,
         service_opens_what_root_has_restored,
         lintian_finds_no_error,
