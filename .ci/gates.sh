@@ -79,7 +79,7 @@ row health release alone @product @it -- gate_health
 row upgrade release alone @product @it @engine -- gate_upgrade
 row instructions release alone @product benches/instructions.{py,txt} -- gate_instructions
 row greedy release alone @product server/testing benches/{src,greedy} -- gate_greedy
-row follow release alone @product $i/{etcd,move,kubernetes} docs/migrating-from-etcd.md -- gate_follow
+row move release alone @product $i/{etcd,move,kubernetes} docs/move.md -- gate_move
 row kubernetes_migration release alone @product $i/{kubernetes,etcd,move} -- gate_kubernetes_migration
 row machines_systemd release alone @product @pages $t/{dist,life} -- gate_machines_systemd
 row machines_systemd_257 release alone @product @pages $t/dist -- gate_machines_systemd_257

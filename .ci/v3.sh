@@ -266,14 +266,18 @@ with_old_and_new_etcd() {
     return "$status"
 }
 
-gate_follow() {
-    local PATH=$PATH:/usr/sbin
-    need_etcd_to_migrate
-    need haproxy haproxy
+need_move_clients() {
+    need openssl openssl
     need_clientv3
+    need_python 'patroni[etcd3,psycopg3]==4.1.*' 'etcd3gw==2.8.*'
+}
+
+gate_move() {
+    local PATH=$PATH
+    need_etcd_to_migrate
+    need_move_clients
     need_server
     isolate
-    with_old_and_new_etcd etcd/follow.py
     with_old_and_new_etcd move/run
 }
 
@@ -285,19 +289,17 @@ gate_permissions() {
 }
 
 gate_kubernetes_migration() {
-    local PATH=$PATH:/usr/sbin
-    need haproxy haproxy
-    need_clientv3
+    local PATH=$PATH
+    need_move_clients
     need_etcd_3_5
     need_kube_apiserver
     need_server
     need_optimized quorate quoratectl
     isolate
     timeout 600 "$interop/kubernetes/migration.py" "$quorate" --short
-    # These cases judge whether a call outlasts its deadline, under a load that saturates a debug
-    # build or a busy machine.
+    # The load of these cases saturates a debug build or a busy machine, which undoes a switch.
     timeout 600 "$interop/move/run" "$optimized/quorate" "$(command -v etcd)" \
-        --only ten_switches_fail_no_call many_watch_streams_delay_no_call_or_keepalive
+        --only twenty_switches_lose_and_repeat_nothing the_hold_with_few_and_many_connections
 }
 
 gate_continuous_backup() {

@@ -34,7 +34,7 @@ def keep_compacting(client, done):
 
 def a_large_copy_catches_up(server, etcd):
     flags = ["--quota-backend-bytes=8000000000"]
-    with Move(server, etcd, proxies=False, etcd_flags=flags) as move, ThreadPoolExecutor() as pool:
+    with Move(server, etcd, relays=False, etcd_flags=flags) as move, ThreadPoolExecutor() as pool:
         client, done = Client(move.etcd), threading.Event()
         fill(client)
         bench = ["bench", "--api=v3", "--clients=256", f"--endpoints={move.etcd.endpoints}"]

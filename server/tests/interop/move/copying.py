@@ -93,7 +93,7 @@ def random_workloads_give_equal_events_in_both_directions(server, etcd):
 
 
 def the_copy_only_serves_reads_and_expires_nothing(server, etcd):
-    with Move(server, etcd, proxies=False) as move:
+    with Move(server, etcd, relays=False) as move:
         source = Client(move.etcd)
         source.ok("lease/grant", ID=7, TTL=3)
         put(source, "/leased", lease=7)
@@ -125,7 +125,7 @@ def the_copy_only_serves_reads_and_expires_nothing(server, etcd):
 
 
 def only_a_restore_for_a_move_suspends_expiry(server, etcd):
-    with Move(server, etcd, proxies=False) as move:
+    with Move(server, etcd, relays=False) as move:
         move.restore()
         backup = move.directory / "backup"
         move.etcdctl(move.quorate, "snapshot", "save", backup)
@@ -137,7 +137,7 @@ def only_a_restore_for_a_move_suspends_expiry(server, etcd):
 
 
 def a_long_backlog_is_read_from_a_snapshot(server, etcd):
-    with Move(server, etcd, proxies=False) as move:
+    with Move(server, etcd, relays=False) as move:
         move.restore()
         move.ctl("bench", "--api=v3", "--requests=21000", f"--endpoints={move.etcd.endpoints}")
         move.follow()
@@ -148,7 +148,7 @@ def a_long_backlog_is_read_from_a_snapshot(server, etcd):
 
 
 def a_second_watch_takes_over_from_one_that_is_behind(server, etcd):
-    with Move(server, etcd, proxies=False) as move:
+    with Move(server, etcd, relays=False) as move:
         bench = ["bench", "--api=v3", f"--endpoints={move.etcd.endpoints}"]
         move.restore()
         move.ctl(*bench, "--requests=8000")
@@ -163,7 +163,7 @@ def a_second_watch_takes_over_from_one_that_is_behind(server, etcd):
 
 
 def the_status_names_a_frozen_member(server, etcd):
-    with Move(server, etcd, 3, proxies=False) as move:
+    with Move(server, etcd, 3, relays=False) as move:
         move.start()
         leader = move.etcd.leader()
         frozen = next(it for it in reversed(move.etcd.members) if it is not leader)
@@ -185,7 +185,7 @@ def a_planted_difference_refuses_the_switch(server, etcd):
         url = f"http://{move.metrics}/metrics"
         eventually("the alert", lambda: "quorate_move_broken 1" in request("GET", url).text)
 
-        for process in move.process, move.proxies.pop():
+        for process in move.process, move.relays.pop():
             process.stop()
         move.start()
         move.switch("quorate")
@@ -196,11 +196,11 @@ def a_planted_difference_refuses_the_switch(server, etcd):
             put(client, "planted", "same")
         move.process.start()
         move.refuses("etcd", "etcd has a revision 3 of its own")
-        assert "revision 3 of its own" in move.command("finish").stdout
+        assert "revision 3 of its own" in move.command("finish", "--yes").stdout
 
 
 def a_compaction_that_overtakes_the_copy_breaks_it(server, etcd):
-    with Move(server, etcd, proxies=False) as move:
+    with Move(server, etcd, relays=False) as move:
         move.start()
         equal(move.process.stop(signal.SIGTERM), 0)
         source = Client(move.etcd)

@@ -1,5 +1,5 @@
-// Ordinary clientv3 programs, which must not notice a switch. They run until standard input closes,
-// and then print what they saw as JSON.
+// Ordinary clientv3 programs, which must lose nothing in a switch. They run until standard input
+// closes, and then print what they saw as JSON.
 package main
 
 import (
@@ -19,23 +19,29 @@ import (
 	"go.etcd.io/etcd/clientv3/concurrency"
 	"go.etcd.io/etcd/pkg/transport"
 	"go.uber.org/zap"
-	"google.golang.org/grpc/metadata"
 )
 
 var (
-	folder   = flag.String("tls", "", "a user's folder from `quoratectl cert add`")
-	password = flag.String("password", "", "root's password")
-	ttl      = flag.Int("ttl", 10, "of the leases, in seconds")
-	pause    = flag.Duration("pause", 50*time.Millisecond, "between the rounds of each writer")
-	streams  = flag.Int("streams", 1, "the number of quiet watches, each on its own stream")
+	folder      = flag.String("tls", "", "a user's folder from `quoratectl cert add`")
+	ttl         = flag.Int("ttl", 10, "of the leases, in seconds")
+	pause       = flag.Duration("pause", 50*time.Millisecond, "between the rounds of each writer")
+	connections = flag.Int("connections", 1, "the number of clients that only watch a quiet key")
 )
+
+// The times are seconds since the Unix epoch.
+type failure struct {
+	Began, Ended float64
+	Error        string
+}
 
 var report struct {
 	sync.Mutex
 	Calls          int
 	LongestSeconds float64
 	// Calls that returned an error, which an outage excuses.
-	Failed []string
+	Failed []failure
+	// Puts that returned an error, but were applied.
+	FailedButApplied int
 	// Broken guarantees, which nothing excuses.
 	Wrong []string
 }
@@ -43,20 +49,19 @@ var report struct {
 var (
 	background = context.Background()
 	isStopping atomic.Bool
-	// The last revision that the watch of all keys has seen.
-	watched atomic.Int64
 )
 
 func main() {
 	flag.Parse()
-	client := connect()
+	endpoints := strings.Split(flag.Arg(0), ",")
+	client := connect(endpoints...)
 	start := must(client.Put(background, "/clients/start", "")).Header.Revision
-	go watchAll(connect(), start)
-	quiet := watchQuietKey(connect(), start)
-	holder := must(concurrency.NewSession(connect(), concurrency.WithTTL(*ttl)))
+	live := watchAll(connect(endpoints...), start)
+	quiet := watchQuietKey(endpoints, start)
+	holder := must(concurrency.NewSession(connect(endpoints...), concurrency.WithTTL(*ttl)))
 	held := concurrency.NewMutex(holder, "/clients/lock")
 	must(0, held.Lock(background))
-	waiter := must(concurrency.NewSession(connect(), concurrency.WithTTL(*ttl)))
+	waiter := must(concurrency.NewSession(connect(endpoints...), concurrency.WithTTL(*ttl)))
 	acquired := make(chan error, 1)
 	go func() { acquired <- concurrency.NewMutex(waiter, "/clients/lock").Lock(background) }()
 
@@ -66,14 +71,14 @@ func main() {
 		go func(client *clientv3.Client, key string) {
 			defer running.Done()
 			count(client, key)
-		}(connect(), fmt.Sprint("/clients/counter/", number))
+		}(connect(endpoints...), fmt.Sprint("/clients/counter/", number))
 	}
 	fmt.Println("running")
 	must(io.ReadAll(os.Stdin))
 	isStopping.Store(true)
 	running.Wait()
 
-	time.AfterFunc(40*time.Second, func() { panic("a watch or the lock's waiter is stuck") })
+	time.AfterFunc(50*time.Second, func() { panic("a watch or the lock's waiter is stuck") })
 	expect(len(acquired) == 0, "the waiter stopped waiting for a held lock")
 	for _, session := range []*concurrency.Session{holder, waiter} {
 		select {
@@ -89,26 +94,21 @@ func main() {
 		response := <-watch
 		expect(len(response.Events) == 1, "a quiet watch got ", response.Err())
 	}
-	for watched.Load() < last {
-		time.Sleep(10 * time.Millisecond)
-	}
+	checkHistory(live.through(last), watchAll(client, start).through(last))
 	must(0, waiter.Close())
 	must(0, json.NewEncoder(os.Stdout).Encode(&report))
 }
 
-func connect() *clientv3.Client {
+func connect(endpoints ...string) *clientv3.Client {
 	logging := zap.NewProductionConfig()
 	logging.Level.SetLevel(zap.FatalLevel)
-	config := clientv3.Config{Endpoints: strings.Split(flag.Arg(0), ","), LogConfig: &logging}
+	config := clientv3.Config{Endpoints: endpoints, LogConfig: &logging}
 	if *folder != "" {
 		config.TLS = must(transport.TLSInfo{
 			TrustedCAFile: *folder + "/client-ca.crt",
 			CertFile:      *folder + "/client.crt",
 			KeyFile:       *folder + "/client.key",
 		}.ClientConfig())
-	}
-	if *password != "" {
-		config.Username, config.Password = "root", *password
 	}
 	return must(clientv3.New(config))
 }
@@ -135,43 +135,41 @@ func count(client *clientv3.Client, key string) {
 		})
 		if ok && txn.Succeeded {
 			acknowledged = value + 1
+			record(write{key, fmt.Sprint(acknowledged)}, txn.Header.Revision)
 		}
-		call(func(it context.Context) (*clientv3.PutResponse, error) {
-			if round%10 > 0 {
-				return client.Put(it, key+"/put", fmt.Sprint(round))
-			}
-			// This lease is left to expire.
-			lease, err := client.Grant(it, int64(*ttl))
-			if err != nil {
-				return nil, err
-			}
-			return client.Put(it, fmt.Sprint(key, "/", round), "", clientv3.WithLease(lease.ID))
+		if round%10 > 0 {
+			put(client, write{key + "/put", fmt.Sprint(round)})
+			continue
+		}
+		// This lease is left to expire.
+		lease, ok := call(func(it context.Context) (*clientv3.LeaseGrantResponse, error) {
+			return client.Grant(it, int64(*ttl))
 		})
+		if ok {
+			put(client, write{fmt.Sprint(key, "/", round), ""}, clientv3.WithLease(lease.ID))
+		}
 	}
 }
 
-func watchQuietKey(client *clientv3.Client, start int64) (watches []clientv3.WatchChan) {
-	for number := 0; number < *streams; number++ {
-		// The client shares a stream between the watches that have equal metadata.
-		own := metadata.AppendToOutgoingContext(background, "stream", fmt.Sprint(number))
-		watches = append(watches, client.Watch(own, "/clients/quiet", clientv3.WithRev(start)))
+// Sends a put without a condition. No two have the same key and value.
+func put(client *clientv3.Client, sent write, options ...clientv3.OpOption) {
+	response, ok := call(func(it context.Context) (*clientv3.PutResponse, error) {
+		return client.Put(it, sent.key, sent.value, options...)
+	})
+	if ok {
+		record(sent, response.Header.Revision)
+	} else {
+		record(sent, unknownRevision)
+	}
+}
+
+// Each client gets one endpoint, and so has one connection.
+func watchQuietKey(endpoints []string, start int64) (watches []clientv3.WatchChan) {
+	for number := 0; number < *connections; number++ {
+		client := connect(endpoints[number%len(endpoints)])
+		watches = append(watches, client.Watch(background, "/clients/quiet", clientv3.WithRev(start)))
 	}
 	return watches
-}
-
-// Every revision must arrive once, and in order.
-func watchAll(client *clientv3.Client, last int64) {
-	all := client.Watch(background, "\x00", clientv3.WithFromKey(), clientv3.WithRev(last+1))
-	for response := range all {
-		must(0, response.Err())
-		for position, event := range response.Events {
-			revision := event.Kv.ModRevision
-			isNext := revision == last+1 || revision == last && position > 0
-			expect(isNext, "the watch got revision ", revision, " after ", last)
-			last = revision
-		}
-		watched.Store(last)
-	}
 }
 
 func call[T any](send func(context.Context) (T, error)) (T, bool) {
@@ -179,16 +177,21 @@ func call[T any](send func(context.Context) (T, error)) (T, bool) {
 	defer cancel()
 	began := time.Now()
 	response, err := send(limited)
+	ended := time.Now()
 	report.Lock()
 	defer report.Unlock()
 	report.Calls++
-	if seconds := time.Since(began).Seconds(); seconds > report.LongestSeconds {
+	if seconds := ended.Sub(began).Seconds(); seconds > report.LongestSeconds {
 		report.LongestSeconds = seconds
 	}
 	if err != nil {
-		report.Failed = append(report.Failed, err.Error())
+		report.Failed = append(report.Failed, failure{unixSeconds(began), unixSeconds(ended), err.Error()})
 	}
 	return response, err == nil
+}
+
+func unixSeconds(at time.Time) float64 {
+	return float64(at.UnixMicro()) / 1e6
 }
 
 func expect(holds bool, problem ...any) {
