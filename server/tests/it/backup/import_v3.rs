@@ -173,7 +173,8 @@ async fn skipping_verification_covers_the_source_unless_it_has_a_ca() {
     for flag in ["--from-v3", "--from"] {
         let line = at(&target, &format!("import {flag}={source} --dry-run"));
         assert_eq!(ctl.json(&line)["write"], json!(["/a"]));
-        let output = ctl.command(&format!("{line} {other_ca}")).output().unwrap();
+        let verified = format!("{line} {other_ca} --total-timeout=2s");
+        let output = ctl.command(&verified).output().unwrap();
         assert!(!output.status.success(), "{output:?}");
         assert_contains(&String::from_utf8_lossy(&output.stderr), "certificate");
     }
