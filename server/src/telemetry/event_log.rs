@@ -53,6 +53,8 @@ pub(crate) enum Kind {
     Election,
     Members,
     Format,
+    /// A switch or the end of a move from etcd.
+    Move,
     Finding,
     Cleared,
     /// Of a later release.
@@ -179,7 +181,7 @@ impl EventLog {
         }
     }
 
-    fn last_of(&self, kinds: &[Kind]) -> Option<Event> {
+    pub(crate) fn last_of(&self, kinds: &[Kind]) -> Option<Event> {
         lock(&self.events)
             .iter()
             .rfind(|it| kinds.contains(&it.kind))

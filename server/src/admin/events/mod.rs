@@ -62,7 +62,7 @@ fn merge<'a>(mut events: Vec<(&'a Event, &'a str)>) -> Vec<(&'a Event, Vec<&'a s
         // These are about the cluster, though a member that was down learns of them much later.
         let is_shared = matches!(
             event.kind,
-            Kind::Election | Kind::Members | Kind::Format | Kind::Restore
+            Kind::Election | Kind::Members | Kind::Format | Kind::Restore | Kind::Move
         );
         match earlier {
             Some((_, members)) if is_shared && !members.contains(&member) => {

@@ -1,10 +1,11 @@
-//! Adds elections, changes of the membership, and findings to the event log.
+//! Adds elections, changes of the membership, switches of a move, and findings to the event log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::NodeId;
+use quorate_core::store::v3::MoveRole;
 use quorate_health::findings::{Finding, Severity};
 use quorate_runtime::{Node, View};
 use tokio::time::sleep;
@@ -17,15 +18,22 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(500);
 /// Runs until the member stops.
 pub(crate) async fn record_cluster(node: Node, log: Arc<EventLog>) {
     let (mut leader, mut members) = (node.leader_changes(), node.member_changes());
+    // The role in a move is kept with the users.
+    let (mut auth, mut has_caught_up) = (node.auth_changes(), false);
     loop {
         let is_complete = node
             .view()
             .await
             .is_ok_and(|view| record_view(&node, &view, &log));
+        has_caught_up |= is_complete;
+        if has_caught_up {
+            record_move(&node, &log);
+        }
         tokio::select! {
             () = stopping(&node) => return,
             Ok(()) = leader.changed() => {}
             Ok(()) = members.changed() => {}
+            Ok(()) = auth.changed() => {}
             () = sleep(CATCH_UP_POLL), if !is_complete => {}
         }
     }
@@ -69,6 +77,17 @@ fn record_view(node: &Node, view: &View, log: &EventLog) -> bool {
     let format = membership.format().0;
     log.record_state(Kind::Format, &format!("cluster format {format} is active"));
     true
+}
+
+fn record_move(node: &Node, log: &EventLog) {
+    let text = match node.auth().move_state().map(|it| it.role) {
+        Some(MoveRole::Copy) => "etcd is the primary, and this cluster is its copy",
+        Some(MoveRole::Primary) => "this cluster is the primary, and etcd is its copy",
+        None if log.last_of(&[Kind::Move]).is_some() => "the move from etcd has finished",
+        // A switch in progress may still be undone.
+        Some(MoveRole::Handover) | None => return,
+    };
+    log.record_state(Kind::Move, text);
 }
 
 /// Records the warnings and failures that appear or clear.
