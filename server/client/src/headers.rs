@@ -23,5 +23,7 @@ pub const FAILOVER: HeaderName = HeaderName::from_static("x-quorate-failover");
 pub const CONFIRMS_SAVE: &str = "x-quorate-confirms-save";
 /// Identifies a member list, for use in a long poll.
 pub const MEMBERS_VERSION: &str = "x-quorate-members-version";
+/// Marks the member list of a cluster that is in a move, whose advertised URLs may lead to etcd.
+pub const MOVING: &str = "x-quorate-moving";
 /// Marks the v3 writes that a move replays into its copy. The value is the move's epoch.
 pub const MOVE_EPOCH: &str = "x-quorate-move-epoch";

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
-use quorate_client::headers::{CLUSTER_ID, CONFIRMS_SAVE};
+use quorate_client::headers::{CLUSTER_ID, CONFIRMS_SAVE, MOVING};
 use quorate_client::{
     Failover, Outgoing, ResponseBody, ResumingWatch, SendError, TlsFault, etcd_index,
 };
@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{Error, Result, exit};
 use crate::event::{Event, has_replaced_bytes};
+use crate::locate::{Responders, UNLOCATED};
 use crate::options::Options;
 use crate::output::errln;
 pub(crate) use crate::request::{Request, Response};
@@ -58,6 +59,7 @@ pub(crate) struct Client {
     is_v2_disabled: Arc<AtomicBool>,
     /// Whether neither `/v2/members` nor `/admin/members` exists, as in etcd without v2.
     lacks_members: Arc<AtomicBool>,
+    is_moving: Arc<AtomicBool>,
 }
 
 impl Client {
@@ -79,7 +81,7 @@ impl Client {
         if synced.is_ok() && options.no_sync {
             let _ = client.request_members().await;
         }
-        if client.lacks_members.load(Ordering::Relaxed) {
+        if client.is_v3_only() {
             return Ok(None);
         }
         client.begin_retries(synced)?;
@@ -119,6 +121,7 @@ impl Client {
             retries: false,
             is_v2_disabled: Arc::default(),
             lacks_members: Arc::default(),
+            is_moving: Arc::default(),
         })
     }
 
@@ -151,7 +154,7 @@ impl Client {
             let members = response.json::<MemberList>()?.members;
             let advertised = members.into_iter().flat_map(|member| member.client_urls);
             let mut urls = self.seeds.to_vec();
-            urls.extend(advertised.filter(|url| !self.is_downgrade(url)));
+            urls.extend(advertised.filter(|url| !self.is_downgrade(url) && !self.is_moving()));
             self.failover.set_endpoints(&urls);
         }
         Ok(())
@@ -180,21 +183,35 @@ impl Client {
         urls
     }
 
+    /// The members, with URLs that do not lead to the other store of a move.
     pub(crate) async fn members(&self) -> Result<Vec<Member>> {
+        let mut members = self.advertised_members().await?;
+        if self.is_moving() {
+            let responders = Responders::ask(&self.seeds, &members, &self.options).await;
+            responders.locate(&mut members);
+        }
+        Ok(members)
+    }
+
+    pub(crate) async fn advertised_members(&self) -> Result<Vec<Member>> {
         let response = self.request_members().await?;
         Ok(response.json::<MemberList>()?.members)
     }
 
     /// After a 404, switches between `/v2/members` and `/admin/members`, and tries again.
     async fn request_members(&self) -> Result<Response> {
-        let response = self.send(self.members_request(Method::GET, "")).await?;
-        if response.status != StatusCode::NOT_FOUND {
-            return Ok(response);
+        let mut response = self.send(self.members_request(Method::GET, "")).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            self.is_v2_disabled.fetch_not(Ordering::Relaxed);
+            response = self.send(self.members_request(Method::GET, "")).await?;
         }
-        self.is_v2_disabled.fetch_not(Ordering::Relaxed);
-        let response = self.send(self.members_request(Method::GET, "")).await?;
         let is_missing = response.status == StatusCode::NOT_FOUND;
         self.lacks_members.store(is_missing, Ordering::Relaxed);
+        if response.status.is_success() {
+            self.failover.detect_server(&response.headers);
+        }
+        let is_moving = response.headers.contains_key(MOVING);
+        self.is_moving.store(is_moving, Ordering::Relaxed);
         Ok(response)
     }
 
@@ -209,6 +226,16 @@ impl Client {
     /// Whether a sync or a member list has shown that the server runs with `--enable-v2=false`.
     pub(crate) fn is_v2_disabled(&self) -> bool {
         self.is_v2_disabled.load(Ordering::Relaxed)
+    }
+
+    /// Whether the last member list was of a quorate cluster in a move.
+    pub(crate) fn is_moving(&self) -> bool {
+        self.is_moving.load(Ordering::Relaxed)
+    }
+
+    /// Whether a request for the members has shown that the server is etcd without v2.
+    pub(crate) fn is_v3_only(&self) -> bool {
+        self.lacks_members.load(Ordering::Relaxed)
     }
 
     /// Whether the servers are quorate, where v3 sees the same keys and roles as v2.
@@ -275,7 +302,10 @@ impl Client {
         member: &Member,
         request: Request,
     ) -> Result<Response> {
-        let mut result = Err(Error::unavailable("the member has published no client URL"));
+        let mut result = Err(Error::unavailable(match self.is_moving() {
+            true => UNLOCATED,
+            false => "the member has published no client URL",
+        }));
         for url in &member.client_urls {
             result = self.send_to(url, request.clone()).await;
             if result.is_ok() {

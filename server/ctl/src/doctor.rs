@@ -89,8 +89,12 @@ impl Doctor {
         };
         // Probe readiness before the survey. A member that is still starting may miss the survey's
         // requests, and would look ready if it were probed afterwards.
-        let (members, closed) = join(client.members(), closed_endpoints(client)).await;
+        let (members, closed) = join(survey::members(client), closed_endpoints(client)).await;
         let (mut findings, mut survey) = match members {
+            // `move status` checks what a cluster in a move advertises.
+            Ok(members) if client.is_moving() => {
+                (Vec::new(), survey::complete(client, members).await?)
+            }
             Ok(members) => {
                 let survey = survey::complete(client, members.clone()).await?;
                 (advertised_urls(&survey, &members), survey)

@@ -208,6 +208,10 @@ impl Cluster {
     async fn list(&self) -> Result<()> {
         let leader = self.leader().await.map(|leader| leader.id);
         let leader_id = leader.as_ref().ok();
+        let members = match self.client.is_moving() {
+            true => &self.client.advertised_members().await?,
+            false => &self.members,
+        };
         let priorities = if self.client.is_quorate() && self.client.options().json {
             priorities(self.client.options(), &self.members).await
         } else {
@@ -231,8 +235,8 @@ impl Cluster {
                 )
             })
         };
-        let lines: Vec<_> = self.members.iter().map(line).collect();
-        let mut document = json!({ "leader": leader_id, "members": self.members });
+        let lines: Vec<_> = members.iter().map(line).collect();
+        let mut document = json!({ "leader": leader_id, "members": members });
         for (index, member) in self.members.iter().enumerate() {
             if let Some(&priority) = priorities.get(&member.id) {
                 document["members"][index]["leaderPriority"] = priority.into();

@@ -27,8 +27,11 @@ const HEADINGS: [&str; 12] = [
 ];
 
 pub(crate) async fn run(options: &Options) -> Result<()> {
-    let client = Client::connect(options).await?;
-    let survey = survey::complete(&client, client.members().await?).await?;
+    let client = match Client::connect_unless_v3_only(options).await? {
+        Some(client) => client,
+        None => Client::new(options).await?,
+    };
+    let survey = survey::complete(&client, survey::members(&client).await?).await?;
     let mut findings = assess(&survey);
     let tolerance = tolerance(&survey, &findings);
     findings.retain(|finding| finding.unhealthy || finding.severity == Severity::Failure);
@@ -51,7 +54,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
         let is_hidden = |it: &&Finding| !matches!(it.check, "member" | "peers" | "leader");
         findings.iter().filter(is_hidden).for_each(doctor::print);
         let is_unchecked = |report: &Report| matches!(report.state, State::Unsupported);
-        if reports.iter().all(is_unchecked) {
+        if survey.running().next().is_none() && reports.iter().any(is_unchecked) {
             outln!("Leader and health are unknown: no member serves quorate's /admin/status.");
             return Err(Error::silent(exit::UNHEALTHY));
         }

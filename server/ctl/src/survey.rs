@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use crate::client::{Client, Member, MemberList, Request, Response};
 use crate::error::{Error, Result, exit};
+use crate::locate::{Responders, UNLOCATED, converted, known_members};
 use crate::options::Options;
 
 /// The priorities are an extra, for which a member that is down must not delay a command for long.
@@ -20,6 +21,23 @@ const PRIORITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longer than the 3 s that a member waits for the others.
 pub(crate) const COLLECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Like [`Client::members`], but also for etcd, which may lack v2 and cannot tell of a move.
+pub(crate) async fn members(client: &Client) -> Result<Vec<Member>> {
+    let mut members = match client.members().await {
+        Err(_) if client.is_v3_only() => {
+            converted(&known_members(&client.options().v3_client().await?).await?)
+        }
+        listed => listed?,
+    };
+    if !client.is_quorate() {
+        let responders = Responders::ask(client.seeds(), &members, client.options()).await;
+        if responders.are_diverted(&members) {
+            responders.locate(&mut members);
+        }
+    }
+    Ok(members)
+}
+
 pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Survey> {
     let advertised = members.iter().flat_map(|member| &member.client_urls);
     let advertised: BTreeSet<String> = advertised.cloned().collect();
@@ -27,7 +45,8 @@ pub(crate) async fn complete(client: &Client, members: Vec<Member>) -> Result<Su
     let lists = join_all(urls.iter().map(|url| member_list(client, url)));
     let (survey, lists) = join(query_members(client, members, Depth::Health), lists).await;
     let mut survey = survey?;
-    query_shared_urls(client, &mut survey).await;
+    survey.is_etcd = !client.is_quorate();
+    query_through_peers(client, &mut survey).await;
     // The default endpoints are two guesses at one member's port.
     let are_guessed = client.options().uses_default_endpoints();
     for (&url, list) in urls.iter().zip(&lists) {
@@ -78,10 +97,13 @@ struct Collected {
 }
 
 /// Requests to a URL that several members share reach any of them, so one member has to collect
-/// their reports. A member that it cannot reach keeps its direct result.
-async fn query_shared_urls(client: &Client, survey: &mut Survey) {
+/// their reports. So it does in a move, where no known URL may lead to a member. A member that it
+/// cannot reach keeps its direct result.
+async fn query_through_peers(client: &Client, survey: &mut Survey) {
     let members = Vec::from_iter(survey.reports.iter().map(|it| it.member.clone()));
-    if !members.iter().any(|it| it.shares_url(&members)) {
+    let is_hidden =
+        |it: &Report| it.member.shares_url(&members) || client.is_moving() && it.status().is_none();
+    if !survey.reports.iter().any(is_hidden) {
         return;
     }
     let request = status_request().query("members", "all");
@@ -90,7 +112,7 @@ async fn query_shared_urls(client: &Client, survey: &mut Survey) {
     for it in collected.unwrap_or_default() {
         let mut reports = survey.reports.iter_mut();
         if let Some(report) = reports.find(|report| report.member.id == it.status.id)
-            && report.member.shares_url(&members)
+            && is_hidden(report)
         {
             report.state = State::Running {
                 status: it.status,
@@ -160,6 +182,11 @@ pub(crate) async fn member_list(client: &Client, url: &str) -> Option<(String, V
 
 async fn report(client: &Client, mut member: Member, depth: Depth) -> Result<Report> {
     let mut state = State::Unstarted;
+    // A member publishes its name together with its URLs.
+    if member.client_urls.is_empty() && !member.name.is_empty() {
+        let (error, tls_fix) = (UNLOCATED.to_owned(), None);
+        state = State::Unreachable { error, tls_fix };
+    }
     for url in &member.client_urls {
         state = probe(client, url, &member.id, depth).await?;
         if !matches!(state, State::Unreachable { .. }) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use http::{Method, StatusCode};
 use quorate_backup::archive::protocol::{self, Image, LogResponse, Probe, RESTORABLE_AGE};
 use quorate_backup::archive::{self, writer};
+use quorate_client::headers::MOVING;
 use quorate_storage::log_batch::LogPosition;
 use serde_json::Value;
 use tracing::debug;
@@ -34,7 +35,8 @@ impl writer::Members for Members {
         }
         let members = response.json::<MemberList>()?.members;
         let urls = members.into_iter().flat_map(|member| member.client_urls);
-        let urls = urls.filter(|url| !self.0.options().no_sync && !self.0.is_downgrade(url));
+        let syncs = !self.0.options().no_sync && !response.headers.contains_key(MOVING);
+        let urls = urls.filter(|url| syncs && !self.0.is_downgrade(url));
         Probe::new(&response.headers, urls.collect())
     }
 

@@ -15,9 +15,9 @@ use serde_json::json;
 
 use super::context::Context;
 use super::long_calls;
-use super::member::known_members;
 use super::print::{Format, Printer, Response, Text, go, to_json, unsupported};
 use crate::error::{Error, Result, exit};
+use crate::locate::{Responders, UNLOCATED, converted, known_members};
 use crate::output::{self, errln, outln, printable};
 
 type Column = (&'static str, String);
@@ -93,7 +93,17 @@ async fn targets(context: &Context, whole_cluster: bool) -> Result<Vec<Target>> 
             "failed to fetch endpoints from etcd cluster member list: {error}"
         ))
     })?;
-    let urls = list.members.iter().flat_map(|member| &member.client_ur_ls);
+    let mut members = converted(&list);
+    let responders = Responders::ask(client.urls(), &members, &context.options).await;
+    if responders.are_diverted(&members) {
+        responders.locate(&mut members);
+        let mut started = members.iter().filter(|it| !it.name.is_empty());
+        if let Some(member) = started.find(|it| it.client_urls.is_empty()) {
+            let name = printable(&member.name);
+            return Err(Error::new(format!("cannot reach {name}: {UNLOCATED}")));
+        }
+    }
+    let urls = members.iter().flat_map(|member| &member.client_urls);
     Ok(urls.map(|url| (printable(url), client.at(url))).collect())
 }
 

@@ -11,8 +11,8 @@ use super::context::Context;
 use super::input::number_error;
 use super::kv::is_serializable;
 use super::print::{Format, Printer, Response, Text};
-use crate::client::Member;
 use crate::error::{Error, Result};
+use crate::locate::{converted, known_members};
 use crate::member::{check_name, find, peer_urls, warn_of_priority};
 use crate::options::Options;
 use crate::output::{self, double_quoted, errln, outln};
@@ -119,28 +119,11 @@ impl Command {
     }
 }
 
-pub(super) async fn known_members(client: &Client) -> Result<pb::MemberListResponse> {
-    let request = pb::MemberListRequest {
-        linearizable: false,
-    };
-    Ok(client.call(request).await?)
-}
-
 /// Each member knows only its own priority, so the endpoints are not enough.
 fn synced(context: &Context) -> Options {
     let mut options = context.options.clone();
     options.no_sync = false;
     options
-}
-
-fn converted(list: &pb::MemberListResponse) -> Vec<Member> {
-    Vec::from_iter(list.members.iter().map(|member| Member {
-        id: format!("{:x}", member.id),
-        name: member.name.clone(),
-        peer_urls: member.peer_ur_ls.clone(),
-        client_urls: member.client_ur_ls.clone(),
-        is_learner: member.is_learner,
-    }))
 }
 
 /// The ID that an argument names. An unknown ID is left for the server to refuse.

@@ -147,6 +147,13 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
                  or run `quoratectl member remove {id}`"
             )),
         ),
+        State::Unsupported if survey.is_etcd => Finding::unknown(
+            "member",
+            format!("{name} was not checked, because it runs etcd"),
+            Advice::CorrectEndpoints.with(
+                "run `quoratectl endpoint health --cluster`, or point --endpoints at quorate",
+            ),
+        ),
         State::Unsupported => Finding::unknown(
             "member",
             format!("{name} was not checked, because it does not serve /admin/status in full"),
@@ -278,10 +285,12 @@ fn unreachable_member(
     if links.iter().any(|(_, link)| link.connected) {
         // A peer still has a connection to it. That proves little, because peers take a few seconds
         // to notice a crash, so the advice covers both cases.
-        let fix = format!(
-            "if it is down, {restart}. If it is running, check its --advertise-client-urls and the \
-             firewall"
-        );
+        let urls = match survey.running().any(|(_, it)| it.move_role.is_some()) {
+            true => "--endpoints",
+            false => "its --advertise-client-urls",
+        };
+        let fix =
+            format!("if it is down, {restart}. If it is running, check {urls} and the firewall");
         let cause = format!("{cause}; it just went down, or only its peers can reach it");
         Finding::failure("member", cause, advice.with(fix))
     } else {

@@ -12,6 +12,8 @@ use crate::status::{MemberStatus, PeerLink};
 pub struct Survey {
     /// One report per member, ordered by name.
     pub reports: Vec<Report>,
+    /// Whether etcd has listed the members.
+    pub is_etcd: bool,
     /// The endpoints and client URLs that responded, by the ID of their cluster.
     pub clusters: BTreeMap<String, Vec<String>>,
     /// If there are several clusters: those that a forced recovery has replaced with another.

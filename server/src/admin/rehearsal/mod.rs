@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_health::status::Obstacle;
+use quorate_health::status::{Obstacle, ObstacleKind};
 use quorate_util::task::{spawn, spawn_blocking};
 use tokio::time::timeout;
 
@@ -35,10 +35,14 @@ pub(crate) async fn run(member: Arc<Member>, budget: Arc<Budget>, settings: Sett
     loop {
         let may_connect = budget.free_slots() >= FREE_CONNECTIONS_MIN && budget.is_plentiful();
         let step = spawn_blocking(move || (rehearsal.obstacles(may_connect), rehearsal));
-        let Ok((obstacles, returned)) = step.await else {
+        let Ok((mut obstacles, returned)) = step.await else {
             return;
         };
         rehearsal = returned;
+        // The advertised URLs may lead to etcd, and `move status` checks them.
+        if member.node.auth().move_state().is_some() {
+            obstacles.retain(|it| it.kind != ObstacleKind::ClientUrl);
+        }
         *lock(&member.monitoring.health.obstacles) = obstacles;
         if timeout(INTERVAL, &mut shutdown).await.is_ok() {
             return;

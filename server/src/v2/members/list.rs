@@ -1,7 +1,7 @@
 //! Builds the member list from the replicated membership and the published names and URLs.
 
 use http::{HeaderValue, StatusCode};
-use quorate_client::headers::MEMBERS_VERSION;
+use quorate_client::headers::{MEMBERS_VERSION, MOVING};
 use quorate_core::NodeId;
 use quorate_core::membership::ClusterFormat;
 use quorate_runtime::Node;
@@ -59,6 +59,8 @@ pub(super) struct MemberList {
     leader: Option<NodeId>,
     #[serde(skip)]
     format: ClusterFormat,
+    #[serde(skip)]
+    is_moving: bool,
 }
 
 impl MemberList {
@@ -89,6 +91,7 @@ impl MemberList {
             version: format!("{}{hash:x}", version_prefix(node)),
             leader: view.status.leader,
             format: membership.format(),
+            is_moving: node.auth().move_state().is_some(),
         })
     }
 
@@ -128,6 +131,9 @@ impl MemberList {
         let headers = reply.headers_mut();
         headers.insert(MEMBERS_VERSION, version);
         headers.insert("x-quorate-cluster-format", u16::from(self.format.0).into());
+        if self.is_moving {
+            headers.insert(MOVING, HeaderValue::from_static("true"));
+        }
         reply
     }
 }
