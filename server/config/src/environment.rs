@@ -1,5 +1,6 @@
 //! Reads flags from `QUORATE_*`, `ETCD_*` and `QUORATE_DEFAULT_*` environment variables.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 
 use quorate_util::endpoint::has_scheme;
@@ -55,6 +56,20 @@ pub(super) fn read(environment: &[(OsString, OsString)], warnings: &mut Warnings
 pub(super) fn root_password(environment: &[(OsString, OsString)]) -> Option<&'static str> {
     let is_set = |name: &&str| (environment.iter()).any(|it| it.0 == **name && !it.1.is_empty());
     ROOT_PASSWORDS.into_iter().find(is_set)
+}
+
+/// Parses the lines of an `EnvironmentFile`. As in systemd, the last value of a name counts.
+#[must_use]
+pub fn assignments(text: &str) -> BTreeMap<String, String> {
+    let lines = text
+        .lines()
+        .filter(|it| !it.trim_start().starts_with(['#', ';']));
+    let text = Vec::from_iter(lines).join("\n").replace("\\\n", "");
+    let pairs = text.lines().filter_map(|it| it.split_once('='));
+    let clean = |it: &str| it.trim().trim_matches(['"', '\'']).to_owned();
+    pairs
+        .map(|(name, value)| (clean(name), clean(value)))
+        .collect()
 }
 
 /// Refuses a variable that was meant as a setting, or else returns its entry for the warning.
@@ -150,4 +165,16 @@ fn with_other_ending(name: &str) -> Option<&'static Flag> {
 
 fn is_off(value: &OsStr) -> bool {
     values::boolean(&value.to_string_lossy()) == Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_environment_file_is_read_as_systemd_does() {
+        let parsed = assignments("A=1\n#B=2\n A = \"/x y\"\nC=a=\\\nb\n\n");
+        let parsed = Vec::from_iter(parsed.iter().map(|(name, value)| (&**name, &**value)));
+        assert_eq!(parsed, [("A", "/x y"), ("C", "a=b")]);
+    }
 }

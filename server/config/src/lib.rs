@@ -53,6 +53,7 @@ pub use cluster::{BootstrapMethod, Cluster, parse_members};
 pub use command_line::mask_secrets;
 pub use data_dir::{Bypassed, holds_etcd_data, holds_member};
 pub use discovery::DiscoveryOptions;
+pub use environment::assignments;
 pub use file::{read_text, yaml_settings};
 pub use help::{ETCD_3_5_VERSION, ETCD_VERSION, EtcdVersion, Program};
 pub use jwt_key::JwtKey;

@@ -9,7 +9,12 @@ use quorate_util::memory;
 
 use super::flags::{Flags, Setting};
 use super::warnings::Warnings;
-use super::{UsageError, command_line, file, spelling, table};
+use super::{UsageError, command_line, environment, file, spelling, table};
+
+/// The variable whose words Debian's unit passes to etcd.
+const ARGUMENTS: &str = "DAEMON_ARGS";
+
+const QUOTES: [char; 2] = ['"', '\''];
 
 /// What quorate would make of etcd's settings.
 #[derive(Debug, Default)]
@@ -33,11 +38,30 @@ impl Review {
         }
     }
 
-    /// Adds a configuration file. Fails if it cannot be read or parsed.
+    /// Adds a configuration file, or a file of variables. Fails if it cannot be read or parsed.
     pub fn add_file(&mut self, path: &Path) -> Result<(), UsageError> {
+        // Reading it as a configuration file reports the error.
+        let variables = variables(&file::read_text(path).unwrap_or_default());
+        if !variables.is_empty() {
+            self.add_variables(&variables);
+            return Ok(());
+        }
         let settings = file::read_each(path, &mut Warnings::default())?;
         settings.into_iter().for_each(|it| self.add(it));
+        // That flag named this file.
+        self.changed.remove("config-file");
         Ok(())
+    }
+
+    fn add_variables(&mut self, variables: &[(OsString, OsString)]) {
+        let mut warnings = Warnings::default();
+        let settings = environment::read(variables, &mut warnings).into_iter();
+        let refusals = warnings.refusals.errors.into_iter();
+        (settings.map(Ok).chain(refusals.map(Err))).for_each(|it| self.add(it));
+        for (_, value) in variables.iter().filter(|(name, _)| name == ARGUMENTS) {
+            let words = value.to_string_lossy().replace(QUOTES, "");
+            self.add_arguments(&Vec::from_iter(words.split_whitespace().map(str::to_owned)));
+        }
     }
 
     fn add(&mut self, setting: Result<Setting, UsageError>) {
@@ -57,6 +81,26 @@ impl Review {
         self.ignored.extend(flags.validate()?);
         Ok(())
     }
+}
+
+/// etcd's variables in a file that systemd or a shell reads.
+fn variables(text: &str) -> Vec<(OsString, OsString)> {
+    let lines = text
+        .lines()
+        .map(|line| line.trim_start().trim_start_matches("export "));
+    let assignments = environment::assignments(&Vec::from_iter(lines).join("\n"));
+    let variables = assignments.into_iter().filter_map(|(name, value)| {
+        let value = value.replace('\t', " ");
+        let value = value.split(" #").next()?.trim().trim_matches(QUOTES);
+        // What a shell would substitute is unknown, and an empty variable counts as unset.
+        let value = if value.contains(['$', '`']) {
+            ""
+        } else {
+            value
+        };
+        (name.starts_with("ETCD_") || name == ARGUMENTS).then(|| (name.into(), value.into()))
+    });
+    variables.collect()
 }
 
 /// The least memory, as a power of two, whose default quota holds this much live data. `None` if

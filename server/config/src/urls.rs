@@ -34,7 +34,9 @@ impl Listen {
         socket_path(&self.url)
     }
 
-    pub(super) fn is_loopback(&self) -> bool {
+    /// Whether only this host can connect.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
         let mut addresses = self.addresses.iter();
         addresses.all(|address| address.ip().is_loopback())
     }

@@ -106,6 +106,7 @@ pub(super) async fn describe(
         counters_ten_minutes_ago: inputs.counters.before(now, WINDOW),
         counters_one_minute_ago: inputs.counters.before(now, Duration::from_secs(60)),
         client_certificates_required: Some(inputs.requires_certificates),
+        serves_network_without_tls: inputs.serves_network_without_tls,
         has_peer_certificates: inputs.has_peer_certificates,
         settings: inputs.settings.clone(),
         obstacles: lock(&inputs.obstacles).clone(),

@@ -35,6 +35,7 @@ const SNAPSHOT_FILE: &str = "last-snapshot";
 pub(crate) struct HealthInputs {
     snapshot_file: PathBuf,
     pub(crate) requires_certificates: bool,
+    pub(crate) serves_network_without_tls: bool,
     pub(crate) has_peer_certificates: bool,
     is_in_statefulset: bool,
     peer_listen: Vec<Listen>,
@@ -73,11 +74,13 @@ impl HealthInputs {
 
     pub(crate) fn load(node: &Node, settings: &Settings) -> Self {
         let asks = settings.client_tls.as_ref().is_some_and(ClientTls::asks);
-        let mut with_keys = settings.listen.iter().filter(|it| it.serves_keys);
+        let with_keys = settings.listen.iter().filter(|it| it.serves_keys);
+        let mut without_tls = with_keys.filter(|it| !it.is_https()).peekable();
         let key = settings.v3.jwt_key.as_ref();
         let key = key.map(|it| it.fingerprint(node.cluster_id()));
         let inputs = Self {
-            requires_certificates: asks && with_keys.all(Listen::is_https),
+            requires_certificates: asks && without_tls.peek().is_none(),
+            serves_network_without_tls: without_tls.any(|it| !it.is_loopback()),
             has_peer_certificates: settings.cluster.tls != PeerTls::SelfMade,
             is_in_statefulset: settings.cluster.statefulset.is_some(),
             peer_listen: settings.cluster.listen.clone(),

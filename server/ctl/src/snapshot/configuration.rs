@@ -1,6 +1,5 @@
 //! `snapshot restore --config-file`: finds out how the member on this host will start.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -84,26 +83,13 @@ fn service_variables(file: &Path) -> Result<Option<Vec<(OsString, OsString)>>> {
         text => text.unwrap_or_default(),
     };
     let text = format!("QUORATE_DEFAULT_DATA_DIR={SERVICE_DATA_DIR}\n{text}");
-    let mut variables = assignments(&text);
+    let mut variables = config::assignments(&text);
     let named = ["QUORATE_CONFIG_FILE", "ETCD_CONFIG_FILE"].map(|it| variables.remove(it));
     let is_service = is_same(SERVICE_FILE) || named.iter().flatten().any(|it| is_same(it));
     let variables = variables
         .into_iter()
         .map(|(name, value)| (name.into(), value.into()));
     Ok(is_service.then(|| variables.collect()))
-}
-
-/// Parses the lines of an `EnvironmentFile`. As in systemd, the last value of a name counts.
-fn assignments(text: &str) -> BTreeMap<String, String> {
-    let lines = text
-        .lines()
-        .filter(|it| !it.trim_start().starts_with(['#', ';']));
-    let text = Vec::from_iter(lines).join("\n").replace("\\\n", "");
-    let pairs = text.lines().filter_map(|it| it.split_once('='));
-    let clean = |it: &str| it.trim().trim_matches(['"', '\'']).to_owned();
-    pairs
-        .map(|(name, value)| (clean(name), clean(value)))
-        .collect()
 }
 
 /// The default directory depends on where the member is started, and it finds one beside its file
@@ -116,16 +102,4 @@ fn data_dir_by_hand(file: &Path, name: &str, configured: &Path) -> PathBuf {
     let noted = fs::read_to_string(note).unwrap_or_default();
     let earlier = noted.lines().map(PathBuf::from).find(|it| is_formatted(it));
     earlier.unwrap_or_else(|| file.with_file_name(configured))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_environment_file_is_read_as_systemd_does() {
-        let parsed = assignments("A=1\n#B=2\n A = \"/x y\"\nC=a=\\\nb\n\n");
-        let parsed = Vec::from_iter(parsed.iter().map(|(name, value)| (&**name, &**value)));
-        assert_eq!(parsed, [("A", "/x y"), ("C", "a=b")]);
-    }
 }

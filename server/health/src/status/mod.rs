@@ -89,6 +89,8 @@ pub struct MemberStatus {
     /// Whether every client URL requires a certificate of the trusted CA. `None` in the public
     /// status.
     pub client_certificates_required: Option<bool>,
+    /// Whether it serves keys to other hosts without TLS. False in the public status.
+    pub serves_network_without_tls: bool,
     /// The last minute's totals and, if requests were slow, its heaviest client and that client's
     /// heaviest request. `None` until the route adds it, since its detail depends on the reader.
     pub load: Option<Report>,

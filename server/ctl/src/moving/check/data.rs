@@ -19,9 +19,6 @@ use crate::follower::cluster::Cluster;
 use crate::follower::{name_keys, snapshot};
 use crate::moving::findings::Findings;
 
-/// With a shorter lease, even a quick restart of `move run` can end the way back.
-const COMFORTABLE_TTL: i64 = 10;
-
 /// Small keys take about this much more memory than the quota counts.
 const UNCOUNTED_KEY_BYTES: u64 = 100;
 
@@ -156,14 +153,8 @@ fn check_leases(inventory: &Inventory, found: &mut Findings) {
         );
         found.fail("leases", message, "delete such keys, or put them again");
     }
-    match inventory.shortest_ttl {
-        Some(ttl @ ..COMFORTABLE_TTL) => found.warn(
-            "leases",
-            format!("the shortest TTL is {ttl} s; a longer pause of `move run` ends the way back"),
-            "run it under a supervisor that restarts it at once, or raise that TTL",
-        ),
-        Some(ttl) => found.ok("leases", format!("the shortest TTL is {ttl} s")),
-        None => {}
+    if let Some(ttl) = inventory.shortest_ttl {
+        found.ok("leases", format!("the shortest TTL is {ttl} s"));
     }
 }
 
@@ -191,15 +182,7 @@ fn check_users(auth: &Auth, found: &mut Findings) {
         let message = format!("these names exceed {} bytes: {names}", Auth::NAME_BYTES_MAX);
         found.fail("users", message, "replace those users or roles");
     }
-    if !auth.is_enabled() {
-        return;
-    }
-    found.warn_of_tokens();
-    if let Some(names) = names(|user| user.password.is_empty()) {
-        found.warn(
-            "users",
-            format!("a proxy hides the certificates of the users without a password: {names}"),
-            "give their clients passwords, or use the one-way switch",
-        );
+    if auth.is_enabled() {
+        found.warn_of_tokens();
     }
 }

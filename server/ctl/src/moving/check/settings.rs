@@ -1,27 +1,42 @@
-//! Checks etcd's flags and its configuration file.
+//! Checks etcd's flags, its configuration file or variables, and the limits that it applies.
 
 use std::path::Path;
 
+use quorate_client::v3::{CallError, Client, ErrorKind};
+use quorate_config::BODY_BYTES_MAX;
 use quorate_config::review::Review;
 use quorate_util::values;
 use serde::Deserialize;
 
+use super::Ports;
+use super::probes::{self, QUOTA_DEFAULT, REQUEST_BYTES_DEFAULT, TXN_OPS_DEFAULT};
 use crate::follower::activity::Activity;
 use crate::moving::findings::Findings;
+use crate::options::socket_endpoint;
 
-/// The default and the highest value of `--max-request-bytes`.
-const REQUEST_BYTES_DEFAULT: u64 = 3 << 19;
-pub(super) const REQUEST_BYTES_MAX: u64 = 10 << 20;
+/// The highest value of `--max-request-bytes`.
+pub(super) const REQUEST_BYTES_MAX: u64 = BODY_BYTES_MAX as u64;
 
-/// Clients would notice if quorate had other values for these flags.
-const CARRIED_OVER: [&str; 7] = [
+/// With other values for these flags, quorate would treat clients differently, or admit more.
+const CARRIED_OVER: [&str; 18] = [
     "max-request-bytes",
     "max-txn-ops",
+    "max-concurrent-streams",
     "quota-backend-bytes",
     "auto-compaction-mode",
     "auto-compaction-retention",
-    "auth-token",
+    "watch-progress-notify-interval",
     "election-timeout",
+    "auth-token",
+    "auth-token-ttl",
+    "client-cert-auth",
+    "client-crl-file",
+    "client-cert-allowed-hostname",
+    "cipher-suites",
+    "tls-min-version",
+    "enable-grpc-gateway",
+    "cors",
+    "host-whitelist",
 ];
 
 /// The limits that quorate would have with etcd's settings.
@@ -39,12 +54,16 @@ struct Variables {
 }
 
 pub(super) async fn check(
-    etcd: &Activity,
-    urls: &[String],
+    grpc: &Client,
+    http: &Activity,
+    ports: &Ports,
     file: Option<&Path>,
     found: &mut Findings,
 ) -> Limits {
-    let review = read(etcd, urls, file, found).await;
+    let mut review = read(http, &ports.http, file, found).await;
+    if let Err(error) = probe(grpc, http, ports, &mut review).await {
+        found.unknown("limits", error, "check that it runs, and the credentials");
+    }
     for error in &review.refused {
         found.fail(
             "flags",
@@ -67,24 +86,17 @@ pub(super) async fn check(
             "give quorate the same",
         );
     }
-    for (name, fix) in [
-        ("client-crl-file", "pass it to `move haproxy` too"),
-        (
-            "client-cert-allowed-hostname",
-            "the proxy cannot check it, so use the one-way switch",
-        ),
-        (
-            "listen-client-http-urls",
-            "leave it out before you add the proxies",
-        ),
-    ] {
-        if review.changed.contains_key(name) {
-            found.warn("proxies", format!("etcd has --{name}"), fix);
-        }
+    if (review.changed.get("listen-client-urls")).is_some_and(|it| has_socket(it)) {
+        let fix = "move its clients to a TCP port, or take the one-way route";
+        found.warn(
+            "relays",
+            "etcd listens on a Unix socket, which no relay can",
+            fix,
+        );
     }
-    // A negative quota means none.
+    // A value that is no size means no limit.
     let bytes = |name| Some(values::bytes(review.changed.get(name)?).unwrap_or(u64::MAX));
-    let request_bytes = bytes("max-request-bytes").unwrap_or(REQUEST_BYTES_DEFAULT);
+    let request_bytes = bytes("max-request-bytes").unwrap_or(REQUEST_BYTES_DEFAULT as u64);
     if request_bytes > REQUEST_BYTES_MAX {
         let message = format!("--max-request-bytes exceeds quorate's most, {REQUEST_BYTES_MAX}");
         found.fail("limits", message, "lower it in etcd");
@@ -94,6 +106,48 @@ pub(super) async fn check(
         quota: bytes("quota-backend-bytes"),
         compacts: review.changed.contains_key("auto-compaction-retention"),
     }
+}
+
+fn has_socket(urls: &str) -> bool {
+    urls.split(',')
+        .any(|url| socket_endpoint(url.trim()).is_some())
+}
+
+/// Adds the limits that differ from the defaults, which may come from variables.
+async fn probe(
+    grpc: &Client,
+    http: &Activity,
+    ports: &Ports,
+    review: &mut Review,
+) -> Result<(), CallError> {
+    let (mut ops, mut bytes, mut quota) = (None, None, None);
+    for member in ports.grpc.iter().map(|url| grpc.at(url)) {
+        match probes::txn_ops(&member).await {
+            // This is a learner.
+            Err(error) if error.kind == ErrorKind::NotServing => continue,
+            found => ops = ops.max(Some(found?)),
+        }
+        let found = probes::request_bytes(&member).await?;
+        bytes = bytes.max(found.or(Some(usize::MAX)));
+    }
+    for url in &ports.http {
+        quota = quota.max(probes::quota(&http.metrics(url).await.unwrap_or_default()));
+    }
+    let changed = &mut review.changed;
+    if let Some(ops) = ops.filter(|&it| it != TXN_OPS_DEFAULT) {
+        changed.insert("max-txn-ops", ops.to_string());
+    }
+    if let Some(bytes) = bytes.filter(|&it| it != REQUEST_BYTES_DEFAULT) {
+        let text = match bytes {
+            usize::MAX => format!("(above {REQUEST_BYTES_MAX})"),
+            _ => bytes.to_string(),
+        };
+        changed.insert("max-request-bytes", text);
+    }
+    if let Some(quota) = quota.filter(|&it| it != QUOTA_DEFAULT) {
+        changed.insert("quota-backend-bytes", probes::quota_flag(quota).to_string());
+    }
+    Ok(())
 }
 
 async fn read(
@@ -123,12 +177,13 @@ async fn read(
             ),
         }
     }
-    match (file, review.changed.get("config-file")) {
-        (Some(file), _) => match review.add_file(file) {
-            Ok(()) => found.ok("flags", format!("read {}", file.display())),
-            Err(error) => found.unknown("flags", error, "correct --config-file"),
-        },
-        (None, Some(path)) => {
+    match (
+        file.map(|it| (it, review.add_file(it))),
+        review.changed.get("config-file"),
+    ) {
+        (Some((_, Err(error))), _) => found.unknown("flags", error, "correct --config-file"),
+        (Some((file, Ok(()))), None) => found.ok("flags", format!("read {}", file.display())),
+        (_, Some(path)) => {
             found.unknown(
                 "flags",
                 format!("etcd reads {path}"),
@@ -138,7 +193,8 @@ async fn read(
         (None, None) if is_read => {
             found.ok(
                 "flags",
-                "read the command lines; ETCD_* variables cannot be seen from here",
+                "read the command lines, and probed the limits; if etcd has a file of ETCD_* \
+                 variables, pass that as --config-file",
             );
         }
         (None, None) => {}

@@ -65,7 +65,7 @@ pub(super) async fn check(etcd: &Activity, urls: &[String], found: &mut Findings
             Err(error) => found.unknown(
                 "clients",
                 format!("cannot read the metrics of {url}: {error}"),
-                "let this URL serve /metrics, as it does without --listen-client-http-urls",
+                "check that it runs, and that nothing in front of it hides /metrics",
             ),
         }
     }
