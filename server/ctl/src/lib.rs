@@ -21,15 +21,13 @@
 //! | Access rules | A cluster's users and roles, and whether it requires client certificates |
 //! | Source, target | What an import reads, and the cluster at `--endpoints` that it writes |
 //! | Root | A subtree that an import lists: `--prefix`, or a `--hidden` path |
-//! | Cutover | The last verification of `import --follow`, after which clients move to the target |
-//! | Audit | A read of an import's target, to learn what it really holds |
-//! | Resync | A listing of an import's source, which writes what differs |
 //! | Contender | A client in the *queue* of a lock or an election. A *ticket* is our own place |
 //! | Edit | An undo's plan for one key: to write its *target* (earlier) state, or to skip it |
 
 #![forbid(unsafe_code)]
 
 mod archive_flags;
+mod accept;
 mod atomic_file;
 mod backup;
 mod bench;
@@ -53,6 +51,7 @@ mod input;
 mod job;
 mod limit;
 mod local_input;
+mod locate;
 mod lock;
 mod member;
 mod member_events;

@@ -13,11 +13,12 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use prometheus_client::registry::Registry;
-use tokio::net::TcpListener;
+use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::info;
 
+use crate::accept;
 use crate::error::{Error, Result};
 
 const CONNECTIONS_MAX: usize = 64;
@@ -30,29 +31,19 @@ pub(crate) fn start(address: SocketAddr, collect: Collect) -> Result<()> {
     let listener = quorate_util::tcp::listen(address)
         .map_err(|it| Error::new(format!("cannot listen on {address}: {it}")))?;
     info!(address = %listener.local_addr()?, "serving metrics");
-    tokio::spawn(serve(listener, collect));
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    accept::spawn(listener, slots, move |it| serve(it, Arc::clone(&collect)));
     Ok(())
 }
 
-async fn serve(listener: TcpListener, collect: Collect) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-        let Ok((stream, _)) = listener.accept().await else {
-            sleep(Duration::from_millis(100)).await;
-            continue;
-        };
-        let collect = Arc::clone(&collect);
-        let service = service_fn(move |request: http::Request<_>| {
-            std::future::ready(Ok::<_, Infallible>(respond(&collect, request.uri().path())))
-        });
-        let connection = http1::Builder::new()
-            .keep_alive(false)
-            .serve_connection(TokioIo::new(stream), service);
-        tokio::spawn(async move {
-            let _ = timeout(CONNECTION_TIMEOUT, connection).await;
-            drop(slot);
-        });
-    }
+async fn serve(stream: TcpStream, collect: Collect) {
+    let service = service_fn(move |request: http::Request<_>| {
+        std::future::ready(Ok::<_, Infallible>(respond(&collect, request.uri().path())))
+    });
+    let connection = http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), service);
+    let _ = timeout(CONNECTION_TIMEOUT, connection).await;
 }
 
 fn respond(collect: &Collect, path: &str) -> Response<Full<Bytes>> {

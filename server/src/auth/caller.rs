@@ -48,7 +48,7 @@ pub(crate) enum AuthError {
     Outdated,
     #[error(
         "etcdserver: this cluster is a copy of etcd, and takes writes after `quoratectl move \
-         switch quorate`, and imports after `move finish`"
+         switch quorate` or `move finish`; imports need the latter"
     )]
     Moving,
 }

@@ -1,4 +1,4 @@
-//! The socket on which `move run` takes commands. Each message is a line of JSON.
+//! The socket on which `move run` takes commands.
 
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;
@@ -7,22 +7,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
 use super::findings::Findings;
+use super::lines::Lines;
 use super::plan::Side;
 use super::state::Directory;
 use crate::atomic_file::in_file;
 use crate::error::{Error, Result};
 use crate::options::Options;
-use crate::output::{errln, to_json};
+use crate::output::errln;
 
 const SOCKET: &str = "socket";
-const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// The limit for the first message of either side.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,6 +36,7 @@ pub(crate) struct StateDir {
 pub(super) enum Request {
     Status,
     Switch { to: Side, force: bool },
+    Fence,
     Finish { force: bool },
 }
 
@@ -49,12 +48,12 @@ enum Message {
     Failed(String),
 }
 
-pub(super) struct Connection(BufReader<UnixStream>);
+pub(super) struct Connection(Lines<UnixStream>);
 
 impl StateDir {
     pub(super) async fn send(&self, request: Request, options: &Options) -> Result<()> {
         let stream = UnixStream::connect(self.path.join(SOCKET)).await;
-        let mut connection = Connection::new(stream.map_err(|error| {
+        let mut connection = Lines::new(stream.map_err(|error| {
             in_file(&self.path)(format!(
                 "cannot reach `move run` ({error}); start it, or pass its --state-dir"
             ))
@@ -99,40 +98,24 @@ pub(super) fn listen(directory: &Directory) -> Result<UnixListener> {
 
 impl Connection {
     pub(super) fn new(stream: UnixStream) -> Self {
-        Self(BufReader::new(stream))
+        Self(Lines::new(stream))
     }
 
     pub(super) async fn accept(&mut self) -> Result<Request> {
-        let request = timeout(GREETING_TIMEOUT, self.read())
+        let request = timeout(GREETING_TIMEOUT, self.0.read())
             .await
             .map_err(Error::new)??;
-        self.write(&Message::Accepted).await?;
+        self.0.write(&Message::Accepted).await?;
         Ok(request)
     }
 
     pub(super) async fn say(&mut self, text: &str) -> Result<()> {
-        self.write(&Message::Note(text.to_owned())).await
+        self.0.write(&Message::Note(text.to_owned())).await
     }
 
     pub(super) async fn respond(mut self, result: Result<Findings>) {
         let message = result.map_or_else(|it| Message::Failed(it.to_string()), Message::Done);
         // The command may have been canceled.
-        let _ = self.write(&message).await;
-    }
-
-    async fn read<T: DeserializeOwned>(&mut self) -> Result<T> {
-        let mut line = String::new();
-        (&mut self.0)
-            .take(MESSAGE_BYTES_MAX)
-            .read_line(&mut line)
-            .await?;
-        serde_json::from_str(&line).map_err(Error::new)
-    }
-
-    async fn write(&mut self, message: &impl Serialize) -> Result<()> {
-        Ok(self
-            .0
-            .write_all((to_json(message) + "\n").as_bytes())
-            .await?)
+        let _ = self.0.write(&message).await;
     }
 }

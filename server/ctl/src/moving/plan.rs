@@ -5,8 +5,8 @@
 //! restart finishes or undoes a switch, and every step must be safe to repeat.
 //!
 //! Clients never have two writable stores, because the old primary is out of their reach before the
-//! phase is saved, and the new one comes into reach only afterwards. A proxy that restarts in
-//! between holds its requests, which is safe at any time.
+//! phase is saved, and the new one comes into reach only afterwards. A relay that restarts in
+//! between closes its connections, which is safe at any time.
 
 use std::fmt;
 
@@ -29,12 +29,16 @@ pub(super) enum Phase {
     Etcd,
     /// The same, but etcd may have missed keepalives.
     Renewing,
-    /// The same as `Etcd`, but a one-way switch may have raised the alarm.
+    /// The same as `Etcd`, but `move fence` may have raised the alarm.
     Fencing,
-    /// quorate serves through the proxies, and etcd is the copy.
-    Quorate,
-    /// quorate serves after a one-way switch. Clients that are left on etcd may hold locks.
+    /// etcd has the alarm, and quorate has all its writes. Both are read-only. In the state of
+    /// 0.6.0, "fenced" meant that quorate serves, so that must not be read as this.
+    #[serde(rename = "readOnly")]
     Fenced,
+    /// The alarm was disarmed by another program, so etcd may have writes that quorate lacks.
+    Disarmed,
+    /// quorate serves through the relays, and etcd is the copy.
+    Quorate,
     Finished,
 }
 
@@ -48,15 +52,17 @@ pub(super) enum Step {
     /// Waits until each lease in etcd has been renewed once more.
     AwaitRenewal,
     StopRenewing,
-    /// Makes every proxy hold new requests.
+    /// Makes every relay hold new connections, and close the others.
     Hold,
-    /// Waits for the unary calls that the proxies have forwarded.
-    AwaitCalls,
-    /// Ends what the proxies still forward. Clients open their streams again.
-    EndStreams,
-    /// Waits until the primary has no client left, not even one that bypasses the proxies.
-    AwaitClients,
+    /// Waits until the relays have no client left.
+    AwaitClosed,
+    /// Waits until the primary has ended their calls, and those of clients that bypass the relays.
+    AwaitIdle,
+    /// Waits until etcd has applied or dropped every write that a member has proposed.
+    Barrier,
     Route(Side),
+    /// Waits for a copy of etcd's users that began in an earlier phase.
+    AwaitUsers,
     /// Raises etcd's CORRUPT alarm, with which it refuses writes.
     Fence,
     Unfence,
@@ -72,46 +78,69 @@ pub(super) const TO_QUORATE: &[Step] = &[
     Step::StartRenewing,
     Step::AwaitRenewal,
     Step::Hold,
-    Step::AwaitCalls,
-    Step::EndStreams,
-    Step::AwaitClients,
+    Step::AwaitClosed,
+    Step::AwaitIdle,
+    Step::Barrier,
     Step::CatchUp,
     Step::StopCopying,
     Step::Save(Phase::Quorate),
 ];
 
 pub(super) const TO_ETCD: &[Step] = &[
-    Step::Role(MoveRole::Handover),
     Step::Hold,
-    Step::AwaitCalls,
-    Step::EndStreams,
-    Step::AwaitClients,
+    // This freezes the leases. Before the hold, a crash would leave clients with a store like that.
+    Step::Role(MoveRole::Handover),
+    Step::AwaitClosed,
+    Step::AwaitIdle,
+    // This is quorate's barrier: a client's write that commits later is refused.
     Step::Role(MoveRole::Copy),
     Step::CatchUp,
     Step::StopCopying,
     Step::Save(Phase::Renewing),
 ];
 
-pub(super) const ONE_WAY: &[Step] = &[
+/// The alarm is its own barrier. The copy goes on afterwards, in case the alarm is disarmed.
+pub(super) const FENCE: &[Step] = &[
     Step::Save(Phase::Fencing),
+    Step::AwaitUsers,
     Step::Fence,
     Step::CatchUp,
-    Step::StopCopying,
     Step::Save(Phase::Fenced),
 ];
+
+/// Unlike [`FENCE`], this does not fall back to [`Phase::Etcd`], in which users are copied again.
+pub(super) const FENCE_AGAIN: &[Step] = &[Step::Fence, Step::CatchUp, Step::Save(Phase::Fenced)];
+
+pub(super) const UNFENCE: &[Step] = &[Step::Save(Phase::Fencing)];
+
+/// Once the operator has declared etcd stopped.
+pub(super) const FINISH_ONE_WAY: &[Step] = &[Step::StopCopying, Step::Save(Phase::Finished)];
 
 pub(super) const FINISH: &[Step] = &[Step::Fence, Step::StopCopying, Step::Save(Phase::Finished)];
 
 impl Phase {
     pub(super) const fn primary(self) -> Side {
         match self {
-            Self::Etcd | Self::Renewing | Self::Fencing => Side::Etcd,
-            Self::Quorate | Self::Fenced | Self::Finished => Side::Quorate,
+            Self::Etcd | Self::Renewing | Self::Fencing | Self::Fenced | Self::Disarmed => {
+                Side::Etcd
+            }
+            Self::Quorate | Self::Finished => Side::Quorate,
         }
     }
 
     pub(super) const fn has_copy(self) -> bool {
-        !matches!(self, Self::Fenced | Self::Finished)
+        !matches!(self, Self::Finished)
+    }
+
+    /// Whether `move fence` has succeeded, and was not undone by `move switch etcd`.
+    pub(super) const fn is_one_way(self) -> bool {
+        matches!(self, Self::Fenced | Self::Disarmed)
+    }
+
+    /// Under its alarm, etcd 3.4 and 3.5 let any user take the root role. And etcd cannot verify
+    /// quorate's password hashes, so users are never copied back.
+    pub(super) const fn copies_users(self) -> bool {
+        matches!(self, Self::Etcd | Self::Renewing)
     }
 
     /// The steps that establish this phase. Those that serve clients do not depend on the copy.
@@ -138,7 +167,7 @@ impl Phase {
                 Step::Role(MoveRole::Primary),
                 Step::Route(Side::Quorate),
             ],
-            Self::Fenced => &[Step::Role(MoveRole::Handover), Step::Route(Side::Quorate)],
+            Self::Fenced | Self::Disarmed => &[Step::CopyFrom(Side::Etcd)],
             Self::Finished => &[
                 Step::StopRenewing,
                 Step::Role(MoveRole::Finished),
@@ -151,7 +180,7 @@ impl Phase {
 impl Step {
     /// Whether it needs the old primary, so that `--force` goes on if it fails.
     pub(super) const fn is_optional(self) -> bool {
-        !matches!(self, Self::Save(_) | Self::Hold | Self::EndStreams)
+        !matches!(self, Self::Save(_) | Self::Hold | Self::AwaitClosed)
     }
 
     /// Completes "cannot".
@@ -160,9 +189,10 @@ impl Step {
             Self::Save(_) => "save the state",
             Self::Role(_) => "change quorate's role",
             Self::StartRenewing | Self::AwaitRenewal | Self::StopRenewing => "renew etcd's leases",
-            Self::Hold | Self::EndStreams | Self::Route(_) => "direct every proxy",
-            Self::AwaitCalls => "finish the calls in progress",
-            Self::AwaitClients => "rule out clients that bypass the proxies",
+            Self::Hold | Self::AwaitClosed | Self::Route(_) => "direct every relay",
+            Self::AwaitIdle => "end the calls in progress",
+            Self::Barrier => "rule out late writes in etcd",
+            Self::AwaitUsers => "copy the users",
             Self::Fence => "raise etcd's alarm",
             Self::Unfence => "disarm etcd's alarm",
             Self::CatchUp | Self::CopyFrom(_) | Self::StopCopying => "make the copy catch up",
@@ -193,9 +223,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Copy, Debug, Default, PartialEq)]
-    struct Proxy {
+    struct Relay {
         route: Option<Side>,
-        /// The store at which it has forwarded calls open.
+        /// The store to which it has clients connected.
         open: Option<Side>,
     }
 
@@ -208,27 +238,30 @@ mod tests {
         is_settling: bool,
         role: MoveRole,
         is_fenced: bool,
-        /// Without proxies, clients reach both stores.
-        proxies: Vec<Proxy>,
+        /// Without relays, clients reach both stores.
+        relays: Vec<Relay>,
         /// The store with writes that the other lacks.
         ahead: Option<Side>,
         copies_from: Option<Side>,
+        /// Whether a member of etcd may have proposed a write that is not committed yet.
+        has_late_write: bool,
     }
 
     impl World {
-        /// Applies a step, which reaches only the first `reached` proxies.
+        /// Applies a step, which reaches only the first `reached` relays.
         #[expect(
             clippy::wildcard_enum_match_arm,
             reason = "the others only wait or renew"
         )]
         fn apply(&mut self, step: Step, reached: usize) {
-            let proxies = self.proxies.iter_mut().take(reached);
+            let relays = self.relays.iter_mut().take(reached);
             match step {
                 Step::Save(phase) => self.phase = phase,
                 Step::Role(role) => self.role = role,
-                Step::Hold => proxies.for_each(|it| it.route = None),
-                Step::EndStreams => proxies.for_each(|it| it.open = None),
-                Step::Route(side) => proxies.for_each(|it| it.route = Some(side)),
+                Step::Hold => relays.for_each(|it| it.route = None),
+                Step::AwaitClosed => relays.for_each(|it| it.open = None),
+                Step::Barrier => self.has_late_write = false,
+                Step::Route(side) => relays.for_each(|it| it.route = Some(side)),
                 Step::Fence | Step::Unfence => self.is_fenced = step == Step::Fence,
                 Step::CatchUp => self.ahead = self.ahead.filter(|&it| self.copies_from != Some(it)),
                 Step::CopyFrom(side) => self.copies_from = Some(side),
@@ -237,23 +270,35 @@ mod tests {
             }
         }
 
+        fn is_reached(&self, side: Side) -> bool {
+            let reaches = |it: &Relay| [it.route, it.open].contains(&Some(side));
+            self.relays.is_empty() || self.relays.iter().any(reaches)
+        }
+
         /// Returns the store that takes the clients' writes.
         fn write(&mut self) -> Result<Option<Side>, String> {
             let mut written = None;
-            for (side, accepts) in [
-                (Side::Etcd, !self.is_fenced),
-                (Side::Quorate, self.role != MoveRole::Copy),
+            self.has_late_write |= self.is_reached(Side::Etcd);
+            for (side, is_written) in [
+                (Side::Etcd, !self.is_fenced && self.has_late_write),
+                (
+                    Side::Quorate,
+                    self.role != MoveRole::Copy && self.is_reached(Side::Quorate),
+                ),
             ] {
-                let reaches = |it: &Proxy| [it.route, it.open].contains(&Some(side));
-                if accepts && (self.proxies.is_empty() || self.proxies.iter().any(reaches)) {
+                if is_written {
                     if self.ahead.replace(side) == Some(side.other()) {
                         return Err(format!("{side} is written, but lacks writes: {self:?}"));
                     }
                     written = Some(side);
                 }
             }
-            for proxy in &mut self.proxies {
-                proxy.open = proxy.open.or(proxy.route);
+            let is_routed = self.relays.iter().any(|it| it.route.is_some());
+            if self.role == MoveRole::Handover && is_routed {
+                return Err(format!("clients get frozen leases: {self:?}"));
+            }
+            for relay in &mut self.relays {
+                relay.open = relay.open.or(relay.route);
             }
             Ok(written)
         }
@@ -269,13 +314,13 @@ mod tests {
                 change(&mut next);
                 all.push(next);
             };
-            // The process or a proxy restarts.
+            // The process or a relay restarts.
             add(&|it| {
                 it.copies_from = None;
                 it.begin_settling();
             });
-            for index in 0..self.proxies.len() {
-                add(&|it| it.proxies[index] = Proxy::default());
+            for index in 0..self.relays.len() {
+                add(&|it| it.relays[index] = Relay::default());
             }
             if let [step, rest @ ..] = self.steps {
                 add(&|it| {
@@ -298,16 +343,17 @@ mod tests {
     }
 
     /// Visits every state, and checks that settling from there serves the clients again.
-    fn explore(proxies: usize, changes: &[(Phase, &'static [Step])]) -> Result<(), String> {
+    fn explore(relays: usize, changes: &[(Phase, &'static [Step])]) -> Result<(), String> {
         let mut pending = vec![World {
             phase: Phase::Etcd,
             steps: Phase::Etcd.settle(),
             is_settling: true,
             role: MoveRole::Copy,
             is_fenced: false,
-            proxies: vec![Proxy::default(); proxies],
+            relays: vec![Relay::default(); relays],
             ahead: Some(Side::Etcd),
             copies_from: None,
+            has_late_write: false,
         }];
         let mut seen = Vec::new();
         while let Some(mut world) = pending.pop() {
@@ -320,7 +366,8 @@ mod tests {
             for step in world.phase.settle() {
                 world.apply(*step, usize::MAX);
             }
-            if world.write()? != Some(world.phase.primary()) {
+            let serving = (world.phase != Phase::Fenced).then(|| world.phase.primary());
+            if world.write()? != serving {
                 return Err(format!("the primary does not serve: {world:?}"));
             }
         }
@@ -334,22 +381,39 @@ mod tests {
         assert_eq!(explore(2, &reversible), Ok(()));
         let finished = [(Phase::Etcd, TO_QUORATE), (Phase::Quorate, FINISH)];
         assert_eq!(explore(2, &finished), Ok(()));
-        let one_way = [(Phase::Etcd, ONE_WAY), (Phase::Fenced, FINISH)];
+        let one_way = [
+            (Phase::Etcd, FENCE),
+            (Phase::Fenced, FENCE_AGAIN),
+            (Phase::Fenced, UNFENCE),
+            (Phase::Fenced, FINISH_ONE_WAY),
+        ];
         assert_eq!(explore(0, &one_way), Ok(()));
     }
 
     #[test]
     fn the_search_notices_a_missing_step() {
-        for (proxies, steps, missing) in [
+        for (relays, steps, missing) in [
             (2, TO_QUORATE, Step::Hold),
-            (2, TO_QUORATE, Step::EndStreams),
+            (2, TO_QUORATE, Step::AwaitClosed),
+            (2, TO_QUORATE, Step::Barrier),
             (2, TO_QUORATE, Step::CatchUp),
-            (0, ONE_WAY, Step::Fence),
-            (0, ONE_WAY, Step::Save(Phase::Fencing)),
+            (0, FENCE, Step::Fence),
+            (0, FENCE, Step::Save(Phase::Fencing)),
         ] {
             let steps = Vec::from_iter(steps.iter().copied().filter(|it| *it != missing));
-            let outcome = explore(proxies, &[(Phase::Etcd, steps.leak())]);
-            assert!(outcome.is_err(), "{missing:?}");
+            let changes = [
+                (Phase::Etcd, &*steps.leak()),
+                (Phase::Fenced, FINISH_ONE_WAY),
+            ];
+            assert!(explore(relays, &changes).is_err(), "{missing:?}");
         }
+    }
+
+    #[test]
+    fn the_search_notices_leases_that_are_frozen_before_the_hold() {
+        let mut steps = TO_ETCD.to_vec();
+        steps.swap(0, 1);
+        let changes = [(Phase::Etcd, TO_QUORATE), (Phase::Quorate, &*steps.leak())];
+        assert!(explore(2, &changes).is_err_and(|it| it.contains("frozen")));
     }
 }

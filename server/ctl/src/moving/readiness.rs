@@ -4,69 +4,62 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
-use quorate_health::findings::samples;
-use quorate_health::status::MemberStatus;
+use futures_util::future::{LocalBoxFuture, join_all};
 use quorate_proto as pb;
 use quorate_util::text::counted;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::copy::Copier;
 use super::findings::Findings;
-use super::haproxy::encode_name;
+use super::parity;
 use super::plan::{Phase, Side};
-use super::proxies::Proxies;
-use super::renewal::Renewal;
-use super::stores::{Stores, alarms, is_compacted, is_fenced, is_stopped};
-use crate::client::{Client, Request};
+use super::relay::protocol::Route;
+use super::relays::{Relays, process_at};
+use super::stores::{Stores, alarms, is_compacted, member_id};
 use crate::error::{Error, Result};
 use crate::follower::{name_keys, policy, users};
-use crate::policy::Policy;
 
 /// A copy that needs longer to get the primary's current revision lags.
 const LAG_MAX: Duration = Duration::from_secs(3);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Shorter than `CHECK_TIMEOUT`, so that the finding can name a frozen member.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// Streams open and close while they are counted, so an excess must show in this many counts.
-const STREAM_COUNTS: usize = 5;
-
 const RETRY: &str = "see the log of `move run`, and try again";
 
+#[derive(Clone, Copy)]
 pub(super) struct Readiness<'a> {
     pub(super) stores: &'a Stores,
     pub(super) copier: &'a Copier<'a>,
-    pub(super) proxies: &'a Proxies,
-    pub(super) renewal: &'a Renewal,
+    pub(super) relays: &'a Relays,
 }
 
 type Check<'a> = (&'static str, LocalBoxFuture<'a, Result<Findings>>);
 
 impl Readiness<'_> {
     pub(super) async fn examine(&self) -> Findings {
-        let (phase, mut all) = (self.stores.phase(), self.check_stores().await);
-        // Most checks would only repeat that a store is down.
-        let has_copy = phase.has_copy() && all.have_passed();
-        let mut checks: Vec<Check<'_>> = vec![("proxies", self.check_routes().boxed_local())];
-        if has_copy {
+        let (phase, mut all) = (self.stores.phase(), Findings::default());
+        // After the fence, etcd is meant to stop.
+        let needs_etcd = phase.has_copy() && !phase.is_one_way();
+        let sides = needs_etcd.then_some(Side::Etcd).into_iter();
+        let members = sides.chain([Side::Quorate]).map(|it| self.check_store(it));
+        join_all(members)
+            .await
+            .into_iter()
+            .for_each(|it| all.append(it));
+        let mut checks: Vec<Check<'_>> = Vec::new();
+        if needs_etcd {
+            checks.push(("relays", self.check_routes().boxed_local()));
+        }
+        // The other checks would only repeat that a member is down.
+        if needs_etcd && all.have_passed() {
             checks.extend([
                 ("copy", self.check_copy().boxed_local()),
                 ("etcd", self.check_etcd().boxed_local()),
-                ("members", self.check_members().boxed_local()),
-                ("access", self.check_access().boxed_local()),
+                ("clients", self.check_clients().boxed_local()),
+                match self.relays.is_empty() {
+                    true => ("relays", self.check_no_relay().boxed_local()),
+                    false => ("relays", self.check_addresses().boxed_local()),
+                },
             ]);
-        } else if phase == Phase::Fenced {
-            checks.push(("etcd", self.check_fence().boxed_local()));
-        }
-        if has_copy && !self.proxies.urls.is_empty() {
-            checks.extend([
-                ("proxies", self.check_addresses().boxed_local()),
-                ("clients", self.check_bypass().boxed_local()),
-            ]);
-        } else if has_copy {
-            checks.push(("proxies", self.check_no_proxy().boxed_local()));
         }
         let limited = checks
             .into_iter()
@@ -75,31 +68,77 @@ impl Readiness<'_> {
             match result {
                 Ok(Ok(findings)) => all.append(findings),
                 Ok(Err(error)) => all.unknown(name, error, RETRY),
-                Err(_) => all.unknown(name, "a store or a proxy does not respond", RETRY),
+                Err(_) => all.unknown(name, "a store or a relay does not respond", RETRY),
             }
         }
         all
+    }
+
+    /// Warns of changes to users that the copy lacks. After the fence, it will never get them.
+    pub(super) async fn check_frozen_users(&self, found: &mut Findings) {
+        let fix = "make those that were intended in quorate, after `move finish`";
+        match self.differing_users().await {
+            Ok(None) => {}
+            Ok(Some(names)) => {
+                found.warn("users", format!("changes to {names} were not copied"), fix);
+            }
+            Err(error) => found.warn("users", format!("changes may be missing: {error}"), fix),
+        }
     }
 
     fn primary(&self) -> Side {
         self.stores.phase().primary()
     }
 
-    async fn check_stores(&self) -> Findings {
-        let mut found = Findings::default();
-        let etcd = self.stores.phase().has_copy().then_some(Side::Etcd);
-        let reads = etcd.into_iter().chain([Side::Quorate]).map(async |side| {
-            let revision = timeout(CHECK_TIMEOUT, self.stores.get(side).revision()).await;
-            revision.map_err(|_| Error::new(format!("{side} does not respond")))?
+    /// Every member must respond: one that does not may still have clients, or a late write.
+    async fn check_store(&self, side: Side) -> Findings {
+        let (mut found, store) = (Findings::default(), self.stores.get(side));
+        let ids = store.client.urls().iter().map(async |url| {
+            let id = timeout(CHECK_TIMEOUT, self.member_at(side, url)).await;
+            id.map_err(|_| Error::new(format!("{url} does not respond")))?
         });
-        for error in join_all(reads).await.into_iter().filter_map(Result::err) {
-            found.fail(
-                "stores",
-                error,
-                "start it, or restart `move run` with other flags",
-            );
+        let members = timeout(CHECK_TIMEOUT, async {
+            store.revision().await?;
+            self.members(side).await
+        });
+        let (ids, members) = tokio::join!(join_all(ids), members);
+        let silent = || Err(Error::new(format!("{side} does not respond")));
+        let mut missing = match members.unwrap_or_else(|_| silent()) {
+            Ok(members) => members,
+            Err(error) => {
+                found.fail("stores", error, self.advise_on_outage(side));
+                return found;
+            }
+        };
+        missing.retain(|member| !ids.iter().flatten().any(|id| *id == member.id));
+        let names = name_keys(missing.iter().map(|it| &it.name));
+        let mut problems = Vec::from_iter(names.map(|it| format!("cannot reach {it} of {side}")));
+        problems.extend(
+            ids.iter()
+                .filter_map(|it| Some(it.as_ref().err()?.to_string())),
+        );
+        if !problems.is_empty() {
+            let fix = "start it, or remove it from its cluster, and list exactly the members in \
+                       --from and --to of `move run`. With relays, `move switch --force` works \
+                       without it";
+            found.fail("members", problems.join("; "), fix);
         }
         found
+    }
+
+    /// What to do if a whole store does not respond.
+    fn advise_on_outage(&self, side: Side) -> &'static str {
+        match (side == self.primary(), self.relays.is_empty(), side) {
+            (true, false, _) => {
+                "start it. To leave it instead, pass --force to `move switch`: the writes that were \
+                 not copied yet are lost, and all clients need a restart"
+            }
+            (true, true, Side::Etcd) => {
+                "start it. If it is lost, `move finish --force` makes quorate serve, without the \
+                 writes that were not copied yet"
+            }
+            _ => "start it, or restart `move run` with other flags",
+        }
     }
 
     async fn check_copy(&self) -> Result<Findings> {
@@ -212,50 +251,12 @@ impl Readiness<'_> {
         Ok(found)
     }
 
-    async fn check_fence(&self) -> Result<Findings> {
-        let mut found = Findings::default();
-        if !self.stores.has_etcd_stopped().await && !is_fenced(&self.stores.etcd).await? {
-            let message = "etcd's alarm was disarmed, so both stores take writes";
-            found.fail("etcd", message, "stop one of them now");
-        }
-        Ok(found)
-    }
-
-    /// A member that is not listed could have clients that no check sees.
-    async fn check_members(&self) -> Result<Findings> {
-        let mut found = Findings::default();
-        let primary = self.stores.get(self.primary());
-        let (mut missing, mut stopped) = (self.members(self.primary()).await?, 0);
-        for url in primary.client.urls() {
-            if is_stopped(url).await {
-                stopped += 1;
-            } else {
-                let id = timeout(MEMBER_TIMEOUT, self.member_at(url)).await;
-                let id = id.map_err(|_| Error::new(format!("{url} does not respond")))??;
-                missing.retain(|member| member.id != id);
-            }
-        }
-        if missing.len() > stopped {
-            let names = name_keys(missing.iter().map(|it| &it.name)).unwrap_or_default();
-            found.fail(
-                "members",
-                format!("no URL of {} leads to {names}", primary.label),
-                "restart `move run` with all members in --from and --to; if a host is off, remove \
-                 its member, or switch the proxies with --force",
-            );
-        }
-        Ok(found)
-    }
-
-    async fn member_at(&self, url: &str) -> Result<u64> {
-        // The metrics need no login, but etcd may serve them on another port.
-        let metrics = self.stores.activity(self.primary()).metrics(url).await;
-        let metrics = metrics.unwrap_or_default();
-        let mut ids = samples(&metrics, "etcd_server_id");
-        if let Some(id) = ids.find_map(|(id, _)| u64::from_str_radix(id, 16).ok()) {
+    async fn member_at(&self, side: Side, url: &str) -> Result<u64> {
+        // etcd may serve its metrics on another port.
+        if let Ok(id) = member_id(self.stores.activity(side), url).await {
             return Ok(id);
         }
-        let client = self.stores.get(self.primary()).client.at(url);
+        let client = self.stores.get(side).client.at(url);
         let status = client.call(pb::StatusRequest {}).await?;
         Ok(status.header.unwrap_or_default().member_id)
     }
@@ -271,142 +272,104 @@ impl Readiness<'_> {
         Ok(members)
     }
 
-    async fn check_access(&self) -> Result<Findings> {
-        let (mut found, Stores { etcd, quorate, .. }) = (Findings::default(), self.stores);
-        let primary = self.stores.get(self.primary());
+    /// What the clients would lose.
+    async fn check_clients(&self) -> Result<Findings> {
+        let (mut found, primary) = (Findings::default(), self.stores.get(self.primary()));
+        if self.primary() == Side::Etcd {
+            found = parity::compare(self.stores, !self.relays.is_empty()).await?;
+            if let Err(error) = parity::ensure_protected(self.stores).await {
+                found.fail("access", error, "correct the flags of quorate");
+            }
+        }
         if policy::is_enabled(primary).await? {
             found.warn_of_tokens();
-            let users = primary.call(pb::AuthUserListRequest {}).await?.users;
-            for url in &self.proxies.urls {
-                let names = self.proxies.report(url).await?.names;
-                let is_named = |user: &&String| names.split(' ').any(|it| it == encode_name(user));
-                if let Some(user) = users.iter().find(is_named) {
-                    found.fail(
-                        "access",
-                        format!("every client of {url} has the rights of {user:?}"),
-                        "run `move haproxy` with a certificate that names no user",
-                    );
-                }
-            }
-            return Ok(found);
         }
-        let status = Client::new(&quorate.options).await?;
-        let status: MemberStatus = status.send(Request::get("/admin/status")).await?.json()?;
-        if status.client_certificates_required != Some(true)
-            && Policy::new(&[])
-                .with_transport(&etcd.options)
-                .await?
-                .needs_certificate
-        {
-            let message = "etcd requires client certificates, but quorate admits anyone";
-            found.fail("access", message, "start quorate with --client-cert-auth");
+        if is_compacted(primary, 1).await? {
+            found.warn(
+                "watches",
+                "as at a restart, a switch ends each watch and waiting mutex that has had no event \
+                 since the last compaction",
+                "make sure that such clients start over. For kube-apiserver, give both stores \
+                 --experimental-watch-progress-notify-interval=5s",
+            );
         }
         Ok(found)
     }
 
-    async fn check_routes(&self) -> Result<Findings> {
-        let (mut found, urls, primary) = (Findings::default(), &self.proxies.urls, self.primary());
-        let is_finished = self.stores.phase() == Phase::Finished;
-        let checks = urls.iter().map(async |url| {
-            if is_finished && is_stopped(url).await {
-                return Ok(());
-            }
-            self.proxies.direct(url).await?;
-            match self.proxies.settled_report(url).await?.route == primary.to_string() {
+    pub(super) async fn check_routes(&self) -> Result<Findings> {
+        let (mut found, primary) = (Findings::default(), self.primary());
+        let checks = self.relays.all.iter().map(async |relay| {
+            match self.relays.direct(relay).await? == Route::To(primary) {
                 true => Ok(()),
-                false => Err(Error::new(format!("{url} holds its requests"))),
+                false => Err(relay.explain("it serves no clients")),
             }
         });
         for error in join_all(checks).await.into_iter().filter_map(Result::err) {
-            let fix = "start it; or if it is off for good, restart `move run` without it";
-            found.fail("proxies", error, fix);
+            let fix = "start it with a copy of relay.pem from the state directory; or if its host \
+                       is off for good, restart `move run` without it";
+            found.fail("relays", error, fix);
         }
-        match (urls.len(), self.stores.phase()) {
+        match (self.relays.all.len(), self.stores.phase()) {
             (0, Phase::Quorate) => {
-                let message = "without the proxies, there is no way back";
-                found.fail("proxies", message, "restart `move run` with --haproxy");
+                let message = "without the relays, there is no way back";
+                found.fail("relays", message, "restart `move run` with --relays");
             }
-            (0, phase) if phase.has_copy() => found.ok("proxies", "none, so a switch is one-way"),
-            (count @ 1.., _) if found.have_passed() && !is_finished => {
-                found.ok("proxies", format!("{count} of {count} route to {primary}"));
+            (0, _) => found.ok("relays", "none, so the only route is `move fence`"),
+            (count, _) if found.have_passed() => {
+                found.ok("relays", format!("{count} of {count} route to {primary}"));
             }
             _ => {}
         }
         Ok(found)
     }
 
-    /// Clients must find only the proxies, and the proxies and this process only the stores.
+    /// Clients must find only the relays, and the relays and this process only the stores.
     async fn check_addresses(&self) -> Result<Findings> {
-        let (mut found, proxies) = (Findings::default(), self.proxies);
-        let reports = try_join_all(proxies.urls.iter().map(|url| proxies.report(url))).await?;
-        let is_proxy = async |url| {
-            let report = proxies.report(url).await;
-            report.is_ok_and(|found| reports.iter().any(|it| it.process == found.process))
-        };
-        let members = tokio::try_join!(self.members(Side::Etcd), self.members(Side::Quorate))?;
-        for (store, members) in [(Side::Etcd, &members.0), (Side::Quorate, &members.1)] {
-            for url in members.iter().flat_map(|it| &it.client_ur_ls) {
-                if !is_proxy(url).await && !is_stopped(url).await {
+        let (mut found, relays) = (Findings::default(), self.relays);
+        let reports = relays.reports().await?;
+        let (etcd, quorate) =
+            tokio::try_join!(self.members(Side::Etcd), self.members(Side::Quorate))?;
+        let members = |store| if store == Side::Etcd { &etcd } else { &quorate };
+        for store in [Side::Etcd, Side::Quorate] {
+            for url in members(store).iter().flat_map(|it| &it.client_ur_ls) {
+                let process = process_at(url).await;
+                if !reports.iter().any(|it| Some(it.process) == process) {
                     found.fail(
-                        "proxies",
-                        format!("{store} advertises {url}, where no proxy of --haproxy responds"),
-                        "give each member its proxy's URL as --advertise-client-urls",
+                        "relays",
+                        format!("{store} advertises {url}, where no relay of --relays responds"),
+                        "let each member advertise its relay's URL, and the relay listen there",
                     );
-                }
-            }
-            for url in self.stores.get(store).client.urls() {
-                if is_proxy(url).await {
+                } else if self.stores.get(store).client.urls().contains(url) {
                     let fix = "restart `move run` with the private client URLs";
-                    found.fail("proxies", format!("{url} is a proxy, and not {store}"), fix);
+                    found.fail("relays", format!("{url} is a relay, and not {store}"), fix);
                 }
             }
-            for url in &proxies.urls {
-                let fix = "correct the flags of `move haproxy`, and reload the proxy";
-                match proxies.member_behind(url, store).await {
-                    Ok(id) if members.iter().any(|it| it.id == id) => {}
-                    Ok(_) => found.fail("proxies", format!("{url} leads to another {store}"), fix),
-                    Err(error) => found.fail("proxies", error, fix),
-                }
+        }
+        let probes = relays.all.iter().map(async |relay| {
+            let mut behind = relays.members_behind(relay).await?.into_iter();
+            match behind.find(|(store, id)| !members(*store).iter().any(|it| it.id == *id)) {
+                Some((store, _)) => Err(relay.explain(format!("it does not lead to this {store}"))),
+                None => Ok(()),
             }
+        });
+        for error in join_all(probes).await.into_iter().filter_map(Result::err) {
+            let fix = "correct its --from and --to, and give it the credentials of `move run`";
+            found.fail("relays", error, fix);
         }
         Ok(found)
     }
 
-    /// A one-way switch would leave the clients of a proxy with the fenced etcd.
-    async fn check_no_proxy(&self) -> Result<Findings> {
+    /// The one-way route would leave the clients of a relay with the fenced etcd.
+    async fn check_no_relay(&self) -> Result<Findings> {
         let (mut found, members) = (Findings::default(), self.members(Side::Etcd).await?);
+        // The URLs of --from lead to etcd, which would only log the greeting as an error.
         let urls = members.iter().flat_map(|it| &it.client_ur_ls);
-        let reports = join_all(urls.clone().map(|url| self.proxies.report(url))).await;
-        for (url, _) in urls.zip(reports).filter(|(_, report)| report.is_ok()) {
-            let message = format!("{url} is a proxy, which this process does not direct");
-            found.fail("proxies", message, "restart `move run` with --haproxy");
+        let urls = urls.filter(|it| !self.stores.etcd.client.urls().contains(it));
+        let processes = join_all(urls.clone().map(|url| process_at(url))).await;
+        for (url, _) in urls.zip(processes).filter(|(_, it)| it.is_some()) {
+            let message = format!("{url} is a relay, which this process does not direct");
+            found.fail("relays", message, "restart `move run` with --relays");
         }
-        Ok(found)
-    }
-
-    async fn check_bypass(&self) -> Result<Findings> {
-        let (mut found, primary, mut excess) = (Findings::default(), self.primary(), u64::MAX);
-        for _ in 0..STREAM_COUNTS {
-            let reports = try_join_all(self.proxies.urls.iter().map(|it| self.proxies.report(it)));
-            let forwarded: u64 = reports.await?.iter().map(|it| it.streams).sum();
-            let open = self
-                .renewal
-                .between_rounds(self.stores.open_streams(primary));
-            excess = excess.min(open.await?.saturating_sub(forwarded));
-            if excess == 0 {
-                return Ok(found);
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-        found.fail(
-            "clients",
-            format!(
-                "{primary} has {} beside the proxies",
-                counted(excess, "stream")
-            ),
-            "stop the clients of its private ports. etcd also counts closed WebSocket watches \
-             until it restarts; if those are the cause, switch with --force",
-        );
         Ok(found)
     }
 }

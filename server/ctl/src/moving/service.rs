@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
-use quorate_config::{LogFormat, LogOptions, logging};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -15,10 +14,12 @@ use tracing::{info, warn};
 use super::control::{self, Connection, Request, StateDir};
 use super::copy::Copier;
 use super::findings::Findings;
+use super::finish::Finish;
+use super::parity::ensure_protected;
 use super::plan::Phase;
 use super::progress::Progress;
-use super::proxies::Proxies;
 use super::readiness::Readiness;
+use super::relays::Relays;
 use super::renewal::Renewal;
 use super::state::Directory;
 use super::stores::Stores;
@@ -30,6 +31,7 @@ use crate::options::Options;
 use crate::signals::Signals;
 
 const COMMANDS_MAX: usize = 16;
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(5);
 const OWNER_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
@@ -40,9 +42,9 @@ pub(crate) struct Run {
     /// Those of the quorate cluster that was restored with --for-move
     #[arg(long, value_name = "URLS")]
     to: String,
-    /// The control ports of all proxies. Without them, a switch is one-way
+    /// The control ports of all relays. Without them, there is no way back
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
-    haproxy: Vec<String>,
+    relays: Vec<String>,
     #[command(flatten)]
     directory: StateDir,
     /// Continue a move whose state directory is lost
@@ -57,16 +59,9 @@ pub(crate) struct Run {
 
 impl Run {
     pub(super) async fn run(self, options: &Options) -> Result<()> {
-        let level = if options.debug { "debug" } else { "info" };
-        let _log = logging::start(level, LogFormat::Auto, &LogOptions::stderr())?;
-        // The requests would drown out the steps.
-        let options = &Options {
-            debug: false,
-            ..options.clone()
-        };
         let etcd = self.credentials.or_global(&self.from, options);
-        let proxies = &Proxies::new(&self.haproxy, &etcd).await?;
         let directory = Directory::lock(&self.directory.path)?;
+        let relays = &Relays::new(&self.relays, &directory)?;
         let listener = control::listen(&directory)?;
         let (progress, published) = watch::channel(Progress::default());
         if let Some(address) = self.listen_metrics {
@@ -79,44 +74,55 @@ impl Run {
             // etcd's leases have run since the previous process ended.
             renewal.start();
         } else if stores.phase() == Phase::Etcd {
-            info!("etcd is the primary, and is only read until `quoratectl move switch`");
+            info!("etcd is the primary, and is only read until a switch or a fence");
         }
         if let Ok(checked) = timeout(OWNER_INTERVAL, check_owner(stores)).await {
             checked?;
         }
+        // Later, the relays need their director, so the copy only stalls.
+        let may_exit = relays.is_empty() || stores.state.get().restored == 0;
+        if may_exit
+            && stores.phase() == Phase::Etcd
+            && let Ok(Err(error)) = timeout(ACCESS_TIMEOUT, ensure_protected(stores)).await
+            && !error.is_transient()
+        {
+            return Err(error);
+        }
         let copier = &Copier::new(stores, renewal);
-        let switch = Switch::new(Readiness {
+        let readiness = Readiness {
             stores,
             copier,
-            proxies,
-            renewal,
-        });
+            relays,
+        };
+        let switch = &Switch::new(readiness, renewal);
+        let finish = &Finish::new(switch);
         let result = tokio::select! {
-            result = wait_for_stop(&switch) => result,
+            result = wait_for_stop(switch) => result,
             result = keep_checking_owner(stores) => result,
-            () = serve(&listener, &switch, &progress) => Ok(()),
+            Err(error) = Box::pin(finish.keep_checking_alarm()) => Err(error),
+            () = serve(&listener, switch, finish, &progress) => Ok(()),
             never = Box::pin(switch.keep_settling()) => match never {},
             never = Box::pin(copier.run()) => match never {},
-            never = proxies.keep_directing() => match never {},
+            never = relays.keep_directing() => match never {},
             never = Box::pin(Progress::keep_measuring(stores, copier, &progress)) => match never {},
         };
         copier.save();
         if stores.phase() == Phase::Quorate {
-            warn!("start this again before a lease expires in etcd, which ends the way back");
+            warn!("start this again before quorate compacts, which ends the way back");
         }
         result
     }
 }
 
-/// A switch that is in progress ends first, so that no proxy is left holding.
+/// A switch that is in progress ends first, so that no relay is left holding.
 async fn wait_for_stop(switch: &Switch<'_>) -> Result<()> {
     Signals::new()?.recv().await;
     drop(switch.take_turn().await);
     Ok(())
 }
 
-/// A process whose move was taken over must stop directing the proxies. While quorate is down,
-/// nothing can take it over, and the proxies need their director.
+/// A process whose move was taken over must stop directing the relays. While quorate is down,
+/// nothing can take it over, and the relays need their director.
 async fn check_owner(stores: &Stores) -> Result<()> {
     match stores.read_role().await {
         Ok(found) => stores.check_owner(&found),
@@ -131,7 +137,12 @@ async fn keep_checking_owner(stores: &Stores) -> Result<()> {
     }
 }
 
-async fn serve(listener: &UnixListener, switch: &Switch<'_>, progress: &watch::Sender<Progress>) {
+async fn serve(
+    listener: &UnixListener,
+    switch: &Switch<'_>,
+    finish: &Finish<'_>,
+    progress: &watch::Sender<Progress>,
+) {
     let respond = async |accepted| {
         let Ok((stream, _)) = accepted else {
             return sleep(Duration::from_millis(100)).await;
@@ -142,7 +153,8 @@ async fn serve(listener: &UnixListener, switch: &Switch<'_>, progress: &watch::S
             Ok(Request::Switch { to, force }) => {
                 Box::pin(switch.switch(to, force, &mut client)).await
             }
-            Ok(Request::Finish { force }) => Box::pin(switch.finish(force, &mut client)).await,
+            Ok(Request::Fence) => Box::pin(finish.fence(&mut client)).await,
+            Ok(Request::Finish { force }) => Box::pin(finish.finish(force, &mut client)).await,
             Err(error) => Err(error),
         };
         if let Err(error) = &result {

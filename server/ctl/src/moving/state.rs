@@ -24,8 +24,6 @@ pub(super) struct State {
     /// The last epoch that this directory has requested. A later one in quorate outdates it.
     pub(super) epoch: u64,
     pub(super) etcd_cluster: u64,
-    /// The URLs of its members at a one-way switch. A mistyped one would seem to have stopped.
-    pub(super) fenced_urls: Vec<String>,
     /// The revision at which quorate was restored.
     pub(super) restored: i64,
     /// Both stores are known to have the same events through this revision.
@@ -74,7 +72,10 @@ impl Directory {
             text => text.map_err(in_file(&path))?,
         };
         serde_json::from_slice(&text).map(Some).map_err(|error| {
-            in_file(&path)(format!("{error}; move the file away, and pass --take-over"))
+            in_file(&path)(format!(
+                "{error}; move the file away, and pass --take-over. After a one-way switch of \
+                 0.6.0, stop etcd, and run `quoratectl move finish --to URLS --force` instead"
+            ))
         })
     }
 

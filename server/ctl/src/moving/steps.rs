@@ -8,15 +8,16 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
 
 use super::copy::Copier;
-use super::plan::{Phase, Side, Step};
-use super::proxies::Proxies;
+use super::plan::Step;
+use super::relay::protocol::Report;
+use super::relays::Relays;
 use super::renewal::Renewal;
 use super::stores::Stores;
 use crate::error::{Error, Result};
 use crate::follower::name_keys;
 
-/// A switch is undone unless it takes effect this soon after the proxies begin to hold.
-const HOLD_MAX: Duration = Duration::from_secs(2);
+/// A switch is undone unless it takes effect this soon after the relays begin to hold.
+const HOLD_MAX: Duration = Duration::from_secs(3);
 
 /// The limit for any other step. Only renewing very many leases takes longer.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Steps<'a> {
     stores: &'a Stores,
     copier: &'a Copier<'a>,
-    proxies: &'a Proxies,
+    relays: &'a Relays,
     renewal: &'a Renewal,
     /// When the last hold began, and how long it took.
     hold: Cell<(Option<Instant>, Duration)>,
@@ -39,13 +40,13 @@ impl<'a> Steps<'a> {
     pub(super) fn new(
         stores: &'a Stores,
         copier: &'a Copier<'a>,
-        proxies: &'a Proxies,
+        relays: &'a Relays,
         renewal: &'a Renewal,
     ) -> Self {
         Self {
             stores,
             copier,
-            proxies,
+            relays,
             renewal,
             hold: Cell::default(),
             awaited: RefCell::default(),
@@ -102,9 +103,6 @@ impl<'a> Steps<'a> {
         match step {
             Step::Save(phase) => self.stores.state.update(|state| {
                 (state.phase, state.confirmed) = (phase, self.copier.copied());
-                if phase == Phase::Fenced {
-                    state.fenced_urls = self.stores.etcd.client.urls().to_vec();
-                }
             })?,
             Step::Role(role) => self.stores.set_role(role).await?,
             Step::StartRenewing => self.renewal.start(),
@@ -112,25 +110,21 @@ impl<'a> Steps<'a> {
             Step::StopRenewing => self.renewal.stop(),
             Step::Hold => {
                 self.hold.set((Some(Instant::now()), Duration::ZERO));
-                self.proxies.hold().await?;
+                self.relays.hold().await?;
             }
-            Step::AwaitCalls => self.await_calls().await?,
-            Step::EndStreams => {
-                while !self.proxies.end_requests().await? {
-                    sleep(POLL_INTERVAL).await;
-                }
+            Step::AwaitClosed => self.await_relays(|it| it.forwarded).await?,
+            Step::AwaitIdle => {
+                self.await_relays(|it| it.open).await?;
+                self.await_calls().await?;
             }
-            Step::AwaitClients => self.await_clients().await?,
+            Step::Barrier => self.stores.barrier().await?,
+            Step::AwaitUsers => drop(self.copier.sync(false).await?),
             Step::Route(store) => {
-                self.proxies.release(store).await;
+                self.relays.release(store).await;
                 if let (Some(began), _) = self.hold.get() {
                     self.hold.set((None, began.elapsed()));
                 }
             }
-            // As the primary, etcd needs the alarm even if it is only restarting.
-            Step::Fence
-                if self.stores.phase().primary() == Side::Quorate
-                    && self.stores.has_etcd_stopped().await => {}
             Step::Fence => self.stores.fence().await?,
             Step::Unfence => self.stores.unfence().await?,
             Step::CatchUp => self.catch_up().await?,
@@ -140,26 +134,31 @@ impl<'a> Steps<'a> {
         Ok(())
     }
 
-    async fn await_calls(&self) -> Result<()> {
+    async fn await_relays(&self, count: fn(&Report) -> usize) -> Result<()> {
         loop {
-            let reports = self.proxies.held_reports().await?;
-            let mut proxies = self.proxies.urls.iter().zip(reports);
-            let Some((url, busy)) = proxies.find(|(_, report)| report.calls > 0) else {
+            let reports = self.relays.held_reports().await?;
+            let mut counts = self.relays.all.iter().zip(reports.iter().map(count));
+            let Some((relay, count)) = counts.find(|(_, count)| *count > 0) else {
                 return Ok(());
             };
-            let calls = counted(busy.calls, "call");
-            self.wait_for(&format!("{calls} at {url}, which --force would end"))
+            let (count, address) = (counted(count, "connection"), &relay.address);
+            self.wait_for(&format!("{count} of the relay at {address}"))
                 .await;
         }
     }
 
-    async fn await_clients(&self) -> Result<()> {
+    async fn await_calls(&self) -> Result<()> {
         loop {
-            let count = self.stores.open_streams(self.stores.phase().primary());
-            match self.renewal.between_rounds(count).await? {
+            let count = self.stores.open_calls(self.stores.phase().primary());
+            let calls = match self.renewal.between_rounds(count).await? {
                 0 => return Ok(()),
-                streams => self.wait_for(&counted(streams, "stream")).await,
-            }
+                count => counted(count, "call"),
+            };
+            self.wait_for(&format!(
+                "{calls}. Stop the clients of the private ports. etcd also counts closed WebSocket \
+                 watches until it restarts; if those are the cause, switch with --force"
+            ))
+            .await;
         }
     }
 
@@ -168,7 +167,7 @@ impl<'a> Steps<'a> {
             let synced = self.copier.sync(false).await?;
             match name_keys(synced.differing_leases.iter().map(|id| format!("{id:x}"))) {
                 None if synced.is_current => return Ok(()),
-                None => self.wait_for("a writer that bypasses the proxies").await,
+                None => self.wait_for("a writer that bypasses the relays").await,
                 Some(ids) => self.wait_for(&format!("the leases {ids}")).await,
             }
         }

@@ -1,23 +1,20 @@
 //! The two clusters of a move, and the calls that change their parts in it.
 
 use std::cell::Cell;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_client::dial;
-use quorate_client::v3::{ErrorKind, KeyRange};
-use quorate_health::findings::series;
+use quorate_client::tcp;
+use quorate_client::v3::{Client, ErrorKind, KeyRange};
+use quorate_health::findings::{samples, series};
 use quorate_proto as pb;
 use quorate_proto::MoveRole;
 use quorate_proto::alarm_request::AlarmAction;
 use quorate_util::random;
-use tokio::net::{TcpStream, UnixStream};
-use tokio::time::timeout;
+use quorate_util::zones::resolvable;
+use tokio::net::{TcpStream, lookup_host};
 use tracing::warn;
-use url::Url;
 
 use super::plan::{Phase, Side};
 use super::state::{Directory, State, StateFile};
@@ -32,14 +29,30 @@ const NO_MOVE: &str = "the cluster at --to was not restored with `snapshot resto
 /// A change of the role can lose against one of this process that had an unknown outcome.
 const ROLE_ATTEMPTS: usize = 3;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The methods whose calls last until their clients end them.
 const LASTING_METHODS: [&str; 3] = ["Watch", "LeaseKeepAlive", "Observe"];
+
+/// The methods that change keys or leases. A canceled contender for a lock still has to delete its
+/// key, and in etcd, that is part of the call.
+const WRITING_METHODS: [&str; 11] = [
+    "Put",
+    "DeleteRange",
+    "Txn",
+    "Compact",
+    "LeaseGrant",
+    "LeaseRevoke",
+    "Lock",
+    "Unlock",
+    "Campaign",
+    "Proclaim",
+    "Resign",
+];
 
 pub(super) struct Stores {
     pub(super) etcd: Cluster,
     pub(super) quorate: Cluster,
+    /// A client for each URL of etcd. They stay connected, so that a hold needs no login.
+    etcd_members: Vec<Client>,
     etcd_activity: Activity,
     quorate_activity: Activity,
     /// The epoch that replayed writes name.
@@ -76,9 +89,11 @@ impl Stores {
                 state
             }
         };
+        let etcd_members = etcd.client.urls().iter().map(|url| etcd.client.at(url));
         Ok(Self {
-            etcd_activity: Activity::new(&etcd).await?,
-            quorate_activity: Activity::new(&quorate).await?,
+            etcd_members: etcd_members.collect(),
+            etcd_activity: Activity::new(&etcd.options).await?,
+            quorate_activity: Activity::new(&quorate.options).await?,
             etcd,
             quorate,
             epoch,
@@ -185,39 +200,60 @@ impl Stores {
         Ok(())
     }
 
-    /// Whether every member of etcd refuses connections.
-    pub(super) async fn has_etcd_stopped(&self) -> bool {
-        let fenced = self.state.get().fenced_urls;
-        let members = self
-            .etcd
-            .client
-            .urls()
-            .iter()
-            .chain(&fenced)
-            .map(|url| is_stopped(url));
-        join_all(members).await.into_iter().all(|it| it)
+    /// Records that the fence has not held, if there is one.
+    pub(super) fn note_disarmed(&self) -> Result<()> {
+        if self.phase() != Phase::Fenced {
+            return Ok(());
+        }
+        warn!("etcd's alarm was disarmed; see `quoratectl move status`");
+        self.state.update(|state| state.phase = Phase::Disarmed)
     }
 
-    /// The streams and waiting locks at all members of a store, apart from the copy's own watch.
-    pub(super) async fn open_streams(&self, side: Side) -> Result<u64> {
-        let mut count = 0;
+    /// Waits until the writes that etcd's members have proposed are applied, or lost for good.
+    ///
+    /// A write outlives its call: it may still be on its way to the leader, where neither the
+    /// metrics nor a linearizable read show it. Listing the alarms takes the same way through Raft,
+    /// and makes no revision. Each member has its own way, so each needs its own call.
+    pub(super) async fn barrier(&self) -> Result<()> {
+        let passes = self.etcd_members.iter().map(async |member| {
+            // A learner takes no writes, and refuses to list the alarms.
+            if !member
+                .call_idempotent(pb::StatusRequest {})
+                .await?
+                .is_learner
+            {
+                member.call_idempotent(pb::AlarmRequest::default()).await?;
+            }
+            Ok(())
+        });
+        let mut errors = join_all(passes).await.into_iter().filter_map(|it| it.err());
+        errors
+            .next()
+            .map_or(Ok(()), |it| Err(self.etcd.explain(&it)))
+    }
+
+    /// The writes and streams at the members of a store, apart from the copy's own watch. Fails
+    /// for a member that does not respond only once the others have none.
+    pub(super) async fn open_calls(&self, side: Side) -> Result<u64> {
+        let (mut count, mut failure) = (0, None);
         for (url, metrics) in self.activity(side).scrape().await {
             let metrics = match metrics {
-                Err(_) if is_stopped(url).await => continue,
-                metrics => metrics.map_err(|error| Error::new(format!("{url}: {error}")))?,
-            };
-            let lasting = LASTING_METHODS.map(|method| open_calls(&metrics, method));
-            count += lasting.iter().sum::<u64>();
-            // A canceled contender still has to delete its key. In etcd, that is part of the call.
-            count += match side {
-                Side::Etcd => open_calls(&metrics, "Lock") + open_calls(&metrics, "Campaign"),
-                Side::Quorate => {
-                    let gauge = series(&metrics, "quorate_lock_contenders");
-                    gauge.map(|(_, value)| value).sum()
+                Ok(metrics) => metrics,
+                Err(error) => {
+                    failure = Some(Error::new(format!("{url}: {error}")));
+                    continue;
                 }
             };
+            let methods = LASTING_METHODS.iter().chain(&WRITING_METHODS);
+            count += methods.map(|it| open_calls(&metrics, it)).sum::<u64>();
+            // In quorate, a canceled contender deletes its key after the call.
+            let contenders = series(&metrics, "quorate_lock_contenders");
+            count += contenders.map(|(_, value)| value).sum::<u64>();
         }
-        Ok(count.saturating_sub(1))
+        match (count.saturating_sub(1), failure) {
+            (0, Some(error)) => Err(error),
+            (count, _) => Ok(count),
+        }
     }
 }
 
@@ -237,7 +273,6 @@ async fn first_state(etcd: &Cluster, quorate: &Cluster, takes_over: bool) -> Res
         owner: 1 + random::below(u64::MAX),
         epoch: found.epoch + 1,
         etcd_cluster: source.cluster_id,
-        fenced_urls: Vec::new(),
         restored: 0,
         confirmed: source.revision.min(target.revision),
         broken: None,
@@ -252,9 +287,10 @@ async fn first_state(etcd: &Cluster, quorate: &Cluster, takes_over: bool) -> Res
     }
     let is_fenced = is_fenced(etcd).await?;
     state.phase = match found.role() {
+        // Whether the last writes were copied is unknown, so `move fence` must be repeated.
+        MoveRole::Copy if is_fenced => Phase::Disarmed,
         // A switch to etcd makes quorate the copy before etcd has caught up.
         MoveRole::Copy if target.revision <= etcd.revision().await? => Phase::Etcd,
-        MoveRole::Handover if is_fenced => Phase::Fenced,
         MoveRole::Copy | MoveRole::Handover | MoveRole::Primary => Phase::Quorate,
         MoveRole::Unchanged | MoveRole::Finished => return Err(Error::new(NO_MOVE)),
     };
@@ -309,19 +345,16 @@ pub(super) async fn is_compacted(cluster: &Cluster, revision: i64) -> Result<boo
     }
 }
 
-/// Whether nothing listens at `url`. A member that is only out of reach may still have clients.
-pub(super) async fn is_stopped(url: &str) -> bool {
-    let connect = async {
-        if let Some(path) = dial::uri(url).ok().and_then(|it| dial::socket_path(&it)) {
-            return UnixStream::connect(path).await.err();
-        }
-        let url = Url::parse(url).ok()?;
-        let address = format!("{}:{}", url.host_str()?, url.port_or_known_default()?);
-        TcpStream::connect(address).await.err()
-    };
-    let error = timeout(CONNECT_TIMEOUT, connect).await.ok().flatten();
-    let refusals = [io::ErrorKind::ConnectionRefused, io::ErrorKind::NotFound];
-    error.is_some_and(|it| refusals.contains(&it.kind()))
+/// The ID of the member at `url`, from its metrics, which need no login.
+pub(super) async fn member_id(activity: &Activity, url: &str) -> Result<u64> {
+    let metrics = activity.metrics(url).await?;
+    let mut ids = samples(&metrics, "etcd_server_id");
+    let id = ids.find_map(|(id, _)| u64::from_str_radix(id, 16).ok());
+    id.ok_or_else(|| Error::new("/metrics names no member"))
+}
+
+pub(super) async fn connect(host_and_port: &str) -> Result<TcpStream> {
+    Ok(tcp::connect(lookup_host(resolvable(host_and_port)).await?).await?)
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "others need no advice")]

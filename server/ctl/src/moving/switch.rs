@@ -1,4 +1,4 @@
-//! Serves `move switch` and `move finish`, one at a time, and settles what they leave undone.
+//! Serves `move switch`. It also makes all changes take turns, and settles what they leave undone.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -12,14 +12,12 @@ use super::control::Connection;
 use super::findings::Findings;
 use super::plan::{self, Phase, Side};
 use super::readiness::Readiness;
+use super::renewal::Renewal;
 use super::steps::Steps;
 use crate::error::{Error, Result};
-use crate::follower::leases;
+use crate::follower::policy;
 
 const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
-
-/// etcd has stopped, and not just restarted, once it has refused connections for this long.
-const STOPPED_MIN: Duration = Duration::from_secs(30);
 
 /// A thorough sync may download a snapshot of etcd 3.4.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
@@ -27,14 +25,11 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 /// A hold begins once the copy catches up within this time, or no longer gains on the primary.
 const GAP_MAX: Duration = Duration::from_millis(100);
 
-/// How long `--force` waits for each store.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-
-const FENCE: &str = "Raising etcd's CORRUPT alarm, so that it refuses v3 writes. `etcdctl alarm \
-    disarm` undoes that, but etcd gets no later write of quorate";
+/// How long a store may take to show that it is up.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
+pub(super) enum Mode {
     Planned,
     /// Ignores obstacles, but loses no write.
     Forced,
@@ -53,15 +48,14 @@ pub(super) struct Switch<'a> {
 }
 
 impl<'a> Switch<'a> {
-    pub(super) fn new(readiness: Readiness<'a>) -> Self {
+    pub(super) fn new(readiness: Readiness<'a>, renewal: &'a Renewal) -> Self {
         let Readiness {
             stores,
             copier,
-            proxies,
-            renewal,
+            relays,
         } = readiness;
         Self {
-            steps: Steps::new(stores, copier, proxies, renewal),
+            steps: Steps::new(stores, copier, relays, renewal),
             readiness,
             turn: Mutex::new(()),
             wants_turn: Notify::new(),
@@ -80,11 +74,11 @@ impl<'a> Switch<'a> {
     }
 
     pub(super) async fn keep_settling(&self) -> Infallible {
-        let (mut has_warned, mut etcd_seen_at) = (false, Instant::now());
+        let mut has_warned = false;
         loop {
             if let Ok(_turn) = self.turn.try_lock() {
                 let result = tokio::select! {
-                    result = self.settle_or_finish(&mut etcd_seen_at) => result,
+                    result = self.settle() => result,
                     () = self.wants_turn.notified() => Ok(()),
                 };
                 if let (Err(error), false) = (&result, has_warned) {
@@ -103,26 +97,32 @@ impl<'a> Switch<'a> {
         client: &mut Connection,
     ) -> Result<Findings> {
         let _turn = self.take_turn().await;
-        let (phase, has_proxies) = (self.phase(), !self.readiness.proxies.urls.is_empty());
+        let (phase, has_relays) = (self.phase(), !self.readiness.relays.is_empty());
+        if phase.is_one_way() && to == Side::Etcd {
+            return self.unfence().await;
+        }
         if phase.primary() == to {
             self.settle().await?;
-            return Ok(self.describe_result(Findings::default()).await);
+            return self.describe_result(Findings::default()).await;
         }
         if !phase.has_copy() {
             return Err(Error::new(
                 "etcd is no longer a copy; go back to it with a snapshot of quorate",
             ));
         }
-        let (steps, effect) = match (to, has_proxies) {
-            (Side::Quorate, false) if force => {
+        if phase.is_one_way() {
+            return Err(Error::new(
+                "etcd was fenced; stop it and run `move finish`, or run `move switch etcd`",
+            ));
+        }
+        let (steps, effect) = match (to, has_relays) {
+            (Side::Quorate, false) => {
                 return Err(Error::new(
-                    "a one-way switch cannot be forced; see `move status` for its obstacles",
+                    "a switch needs `move run --relays`. Without relays there is no way back: run \
+                     `move fence`, stop etcd, and run `move finish`",
                 ));
             }
-            (Side::Quorate, false) => (plan::ONE_WAY, FENCE),
-            (Side::Etcd, false) => {
-                return Err(Error::new("this switch needs `move run --haproxy`"));
-            }
+            (Side::Etcd, false) => return Err(Error::new("a switch needs `move run --relays`")),
             (Side::Quorate, true) => (
                 plan::TO_QUORATE,
                 "etcd becomes the copy: it gets quorate's writes, leases and compactions. \
@@ -153,60 +153,25 @@ impl<'a> Switch<'a> {
             Some(skipped) => found.warn("switch", skipped, "check `move status` and the clients"),
             None => {}
         }
-        if has_proxies {
-            let seconds = self.steps.last_hold().as_secs_f64();
-            found.ok("switch", format!("requests were held for {seconds:.3} s"));
-            found.set("heldSeconds", seconds);
-        }
-        Ok(self.describe_result(found).await)
+        let seconds = self.steps.last_hold().as_secs_f64();
+        found.ok(
+            "switch",
+            format!("connections were held for {seconds:.3} s"),
+        );
+        found.set("heldSeconds", seconds);
+        self.describe_result(found).await
     }
 
-    pub(super) async fn finish(&self, force: bool, client: &mut Connection) -> Result<Findings> {
-        let _turn = self.take_turn().await;
-        let (stores, mut found) = (self.readiness.stores, Findings::default());
-        if self.phase().primary() == Side::Etcd {
-            return Err(Error::new(
-                "etcd is the primary; run `move switch quorate` first. To give up instead, take \
-                 any proxies out, stop `move run`, and delete the quorate cluster",
-            ));
+    async fn unfence(&self) -> Result<Findings> {
+        // While etcd is down, the operator must still be able to finish.
+        self.readiness.stores.identify_etcd().await?;
+        self.change(plan::UNFENCE, Mode::Planned).await?;
+        let mut found = Findings::default();
+        if policy::is_enabled(&self.readiness.stores.etcd).await? {
+            let message = "under the alarm, any user of etcd 3.4 or 3.5 could take the root role";
+            found.warn("users", message, "review etcd's users and roles");
         }
-        // The way back must not be given up while quorate is down.
-        stores.quorate.revision().await?;
-        self.settle().await?;
-        if self.phase() == Phase::Finished {
-            return Ok(self.describe_result(found).await);
-        }
-        let has_stopped = stores.has_etcd_stopped().await;
-        if self.phase() == Phase::Fenced && !force && !has_stopped {
-            let ids = leases::list(&stores.etcd).await?;
-            if leases::any_is_running(&stores.etcd, &ids).await? {
-                return Err(Error::new(
-                    "leases are still running in etcd, so clients may hold locks there; stop all \
-                     its members, or pass --force if every client has moved",
-                ));
-            }
-        }
-        if self.phase() == Phase::Quorate {
-            // This notices a write that has just reached etcd.
-            let _ = timeout(PROBE_TIMEOUT, self.readiness.copier.sync(false)).await;
-        }
-        if let Some(reason) = self.readiness.copier.broken() {
-            let fix =
-                "if a client has written to etcd, repeat that in quorate before you delete etcd";
-            found.warn("copy", format!("the copy was broken: {reason}"), fix);
-        }
-        client.say(FENCE).await?;
-        let mode = if force { Mode::Forced } else { Mode::Planned };
-        let was_fenced = self.phase() == Phase::Fenced;
-        let skipped = self.change(plan::FINISH, mode).await?;
-        if !was_fenced && (has_stopped || skipped.is_some()) {
-            found.warn(
-                "etcd",
-                "etcd is down, so it has no alarm",
-                "never start it again",
-            );
-        }
-        Ok(self.describe_result(found).await)
+        self.describe_result(found).await
     }
 
     /// Says which store serves, and what is left to do.
@@ -223,24 +188,38 @@ impl<'a> Switch<'a> {
             }
             Phase::Fenced => found.warn(
                 "move",
-                "quorate serves, but expires no lease, because clients may hold locks in etcd",
-                "point the clients at quorate now, then stop etcd for good, and run `move finish`",
+                "both stores are read-only, and any user of etcd 3.4 or 3.5 can take its root role",
+                "stop every member of etcd now, and run `move finish`. `move switch etcd` goes back",
+            ),
+            Phase::Disarmed => found.fail(
+                "move",
+                format!(
+                    "etcd's alarm was disarmed, and quorate lacks any write after revision {}",
+                    self.readiness.copier.copied()
+                ),
+                "start etcd, and repeat `move fence`. `move finish --force` gives up those writes",
             ),
             Phase::Finished => found.ok(
                 "move",
-                "the move has finished; stop `move run` once no proxy is left",
+                "the move has finished; stop `move run` once no relay is left",
             ),
         }
     }
 
-    fn phase(&self) -> Phase {
+    pub(super) fn phase(&self) -> Phase {
         self.readiness.stores.phase()
     }
 
-    async fn prepare(&self) -> Result<Findings> {
-        self.settle().await?;
+    /// Returns the obstacles and warnings. Without an obstacle, the copy has just caught up.
+    pub(super) async fn prepare(&self) -> Result<Findings> {
+        let settled = self.settle().await;
         let mut found = self.readiness.examine().await;
         if found.have_passed() {
+            settled?;
+            if self.phase().primary() == Side::Etcd {
+                // This connects to each member, for which clients would otherwise wait.
+                self.readiness.stores.barrier().await?;
+            }
             let synced = timeout(SYNC_TIMEOUT, self.close_the_gap()).await;
             synced.map_err(|_| Error::new("the copy has stalled; nothing was changed"))??;
         }
@@ -270,8 +249,7 @@ impl<'a> Switch<'a> {
         let Readiness {
             stores,
             copier,
-            proxies,
-            ..
+            relays,
         } = self.readiness;
         let responds = async |side| {
             let revision = timeout(PROBE_TIMEOUT, stores.get(side).revision()).await;
@@ -294,9 +272,7 @@ impl<'a> Switch<'a> {
                 to.other()
             )));
         }
-        for url in &proxies.urls {
-            proxies.settled_report(url).await?;
-        }
+        relays.reports().await?;
         let mut found = Findings::default();
         if let Some(reason) = copier.broken() {
             let message = format!(
@@ -312,7 +288,7 @@ impl<'a> Switch<'a> {
     }
 
     /// Makes a change, or undoes it. Returns the error that `mode` has overridden, if any.
-    async fn change(&self, steps: &[plan::Step], mode: Mode) -> Result<Option<Error>> {
+    pub(super) async fn change(&self, steps: &[plan::Step], mode: Mode) -> Result<Option<Error>> {
         self.is_settled.set(false);
         let outcome = match mode {
             Mode::Forced | Mode::Emergency => self.steps.force(steps, mode == Mode::Forced).await,
@@ -334,7 +310,7 @@ impl<'a> Switch<'a> {
         })
     }
 
-    async fn settle(&self) -> Result<()> {
+    pub(super) async fn settle(&self) -> Result<()> {
         if !self.is_settled() {
             self.steps.run(self.phase().settle()).await?;
             self.is_settled.set(true);
@@ -342,31 +318,13 @@ impl<'a> Switch<'a> {
         Ok(())
     }
 
-    async fn settle_or_finish(&self, etcd_seen_at: &mut Instant) -> Result<()> {
-        if !self.is_settled() {
-            let settled = self.settle().await;
-            *etcd_seen_at = Instant::now();
-            return settled;
-        }
-        if self.phase() != Phase::Fenced || !self.readiness.stores.has_etcd_stopped().await {
-            *etcd_seen_at = Instant::now();
-        } else if etcd_seen_at.elapsed() >= STOPPED_MIN {
-            info!("etcd has stopped, so the move finishes, and leases expire again");
-            self.change(plan::FINISH, Mode::Planned).await?;
-        }
-        Ok(())
-    }
-
-    async fn describe_result(&self, mut found: Findings) -> Findings {
+    pub(super) async fn describe_result(&self, mut found: Findings) -> Result<Findings> {
         self.describe_phase(&mut found);
-        if self.phase() == Phase::Finished {
-            return found;
+        if self.phase().has_copy() {
+            let mut routes = self.readiness.check_routes().await?;
+            routes.keep_problems();
+            found.append(routes);
         }
-        for url in &self.readiness.proxies.urls {
-            if let Err(error) = self.readiness.proxies.direct(url).await {
-                found.fail("proxies", error, "start it; `move run` then directs it");
-            }
-        }
-        found
+        Ok(found)
     }
 }

@@ -26,6 +26,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{error, info, warn};
 
+use super::parity::ensure_protected;
 use super::plan::Side;
 use super::renewal::Renewal;
 use super::stores::{Stores, is_compacted};
@@ -270,16 +271,17 @@ impl<'a> Copier<'a> {
     ) -> Result<Infallible, Fault> {
         let (source, copy) = (self.stores.get(primary), self.stores.get(primary.other()));
         if primary == Side::Etcd {
+            // The copy may have restarted with other flags.
+            ensure_protected(self.stores).await?;
             self.stores.set_role(pb::MoveRole::Copy).await?;
             // The next session has the new epoch.
             copy.client.forget_login().await;
         }
         replay.reconcile(source).await?;
         let mut leases = LeaseCopy::read(source, copy, self.renewal).await?;
-        // etcd cannot verify quorate's password hashes, so users are copied only from etcd.
-        let mut sync_users = async |trigger| match primary {
-            Side::Etcd => users.sync(trigger).await,
-            Side::Quorate => Ok(()),
+        let mut sync_users = async |trigger| match self.stores.phase().copies_users() {
+            true if primary == Side::Etcd => users.sync(trigger).await,
+            true | false => Ok(()),
         };
         let (mut sync_at, mut batch_at, mut floor) = (Instant::now(), Instant::now(), 1);
         loop {
@@ -320,6 +322,8 @@ impl<'a> Copier<'a> {
             if feed.is_empty() {
                 batch_at = Instant::now() + BATCH_INTERVAL;
             }
+            // A fenced etcd makes no revision.
+            self.stores.note_disarmed()?;
             sync_users(SyncTrigger::Write).await?;
             replay.apply(&mut leases).await?;
         }
