@@ -14,8 +14,7 @@ from deployment import Move
 from interop.etcd.workload import ALL
 from launcher import b64, eventually, free_url, request
 
-# Longer than a switch takes without the barrier, and short enough for one with it to succeed.
-DELAY_SECONDS = 1.5
+DELAY_SECONDS = 1
 
 
 def address(url):
@@ -32,67 +31,86 @@ def in_background(function, *arguments):
     threading.Thread(target=guarded, daemon=True).start()
 
 
-def forward(source, target, delay):
-    in_flight = queue.SimpleQueue()
+class SlowLink:
+    """A proxy on an etcd member's peer URL, which delays the messages that the member sends.
 
-    def deliver():
-        for due, data in iter(in_flight.get, None):
-            time.sleep(max(0, due - time.monotonic()))
-            target.sendall(data)
-        target.shutdown(socket.SHUT_WR)
+    Those are the proxy's responses, since etcd's members fetch each other's messages.
+    """
 
-    in_background(deliver)
-    try:
-        while data := source.recv(65536):
-            in_flight.put((time.monotonic() + delay, data))
-    finally:
+    def __init__(self, move, member):
+        self.is_stalled, self.repaired, self.hidden = False, threading.Event(), free_url()
+        member.stop()
+        self.listener = move.enter_context(socket.create_server(address(member.peer)))
+        member.command.append(f"--listen-peer-urls={self.hidden}")
+        move.etcd.leader()
+        in_background(self.accept)
+        member.start()
+        member.wait_ready()
+
+    def accept(self):
+        while True:
+            in_background(self.connect, self.listener.accept()[0])
+
+    def connect(self, peer):
+        own, in_flight = socket.create_connection(address(self.hidden)), queue.SimpleQueue()
+        in_background(self.deliver, in_flight, peer)
+        in_background(self.receive, own, in_flight)
+        while data := peer.recv(65536):
+            own.sendall(data)
+        own.shutdown(socket.SHUT_RDWR)
+
+    def receive(self, own, in_flight):
+        while data := own.recv(65536):
+            in_flight.put((time.monotonic() + DELAY_SECONDS, data))
         in_flight.put(None)
 
+    def deliver(self, in_flight, peer):
+        for due, data in iter(in_flight.get, None):
+            self.repaired.wait(due - time.monotonic())
+            if self.is_stalled:
+                self.repaired.wait()
+            peer.sendall(data)
+        peer.shutdown(socket.SHUT_RDWR)
 
-def delay_messages_from(move, member):
-    """Puts a proxy on the member's peer URL, which delays only the responses.
 
-    Each etcd member fetches the messages of another as the endless response to a request.
+def stall_during_hold(move, link, switch):
+    """Stalls the link until the switch has ended, or waits at its barrier.
+
+    With a fixed delay, the messages would arrive in time whenever the machine slows the switch.
     """
-    member.stop()
-    listener, hidden = move.enter_context(socket.create_server(address(member.peer))), free_url()
-    member.command.append(f"--listen-peer-urls={hidden}")
+    eventually("the hold", lambda: switch.done() or "Hold" in move.steps())
+    link.is_stalled = True
 
-    def connect(peer):
-        own = socket.create_connection(address(hidden))
-        in_background(forward, peer, own, 0)
-        forward(own, peer, DELAY_SECONDS)
+    def waits_at_barrier():
+        before = move.steps()[-1]
+        time.sleep(0.1)
+        return before == move.steps()[-1] == "Barrier"
 
-    def accept():
-        while True:
-            in_background(connect, listener.accept()[0])
-
-    move.etcd.leader()
-    in_background(accept)
-    member.start()
-    member.wait_ready()
+    eventually("the barrier", lambda: switch.done() or waits_at_barrier())
+    link.repaired.set()
 
 
 def no_write_commits_after_the_barrier(server, etcd):
     with Move(server, etcd, 3) as move, ThreadPoolExecutor(100) as pool:
         # A read of `move run` at this member would be a barrier too, so --from lists it last.
-        delayed, relay, done, puts = move.etcd.members[-1], move.public[-1], threading.Event(), {}
-        delay_messages_from(move, delayed)
+        delayed, relay, puts = move.etcd.members[-1], move.public[-1], {}
+        link = SlowLink(move, delayed)
         move.start()
 
         def write():
             for key in map(b64, map(str, itertools.count())):
                 puts[key] = pool.submit(request, "POST", f"{relay}/v3/kv/put", {"key": key})
-                if done.wait(0.05):
+                if link.repaired.wait(0.1) or link.is_stalled:
                     return
 
         writer = pool.submit(write)
         try:
             eventually("a put", lambda: any(it.done() for it in list(puts.values())))
-            held = move.switch("quorate")["heldSeconds"]
+            switch = pool.submit(move.switch, "quorate")
+            stall_during_hold(move, link, switch)
         finally:
-            done.set()
-        writer.result()
+            link.repaired.set()
+        held, _ = switch.result()["heldSeconds"], writer.result()
         interrupted = {key for key, put in puts.items() if put.exception()}
         # This follows all that the member has proposed.
         delayed.call("maintenance/alarm")

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import json
+import re
 import shlex
 import ssl
 import subprocess
@@ -188,6 +189,10 @@ class Move(contextlib.ExitStack):
         """Runs a command of `move`. Its standard input is empty, unless `input` is given."""
         stdin = None if "input" in options else subprocess.DEVNULL
         return self.ctl("move", *arguments, cwd=self.directory, stdin=stdin, **options)
+
+    def steps(self):
+        """The names of all steps that `move run` has begun."""
+        return re.findall(r'"step":"([^"]*)"', self.process.output())
 
     def refusal(self, *arguments, **options):
         """Returns all output of a command that must fail."""
