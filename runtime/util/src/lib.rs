@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod accept;
 pub mod activity;
 pub mod addresses;
 mod backoff;

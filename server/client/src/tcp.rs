@@ -4,12 +4,18 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
+use quorate_util::zones::resolvable;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 /// The delay between connection attempts to successive addresses (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+
+/// Resolves `HOST:PORT`, and connects as [`connect`] does.
+pub async fn connect_to(host_and_port: &str) -> io::Result<TcpStream> {
+    connect(lookup_host(resolvable(host_and_port)).await?).await
+}
 
 /// Connects to the first of `addresses` that accepts. Attempts overlap, so an unresponsive address
 /// causes only a short delay. Fails with the last attempt's error, or else `AddrNotAvailable`.

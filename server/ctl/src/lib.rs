@@ -27,7 +27,6 @@
 #![forbid(unsafe_code)]
 
 mod archive_flags;
-mod accept;
 mod atomic_file;
 mod backup;
 mod bench;

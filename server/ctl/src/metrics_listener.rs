@@ -13,12 +13,11 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use prometheus_client::registry::Registry;
+use quorate_util::accept;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::info;
 
-use crate::accept;
 use crate::error::{Error, Result};
 
 const CONNECTIONS_MAX: usize = 64;
@@ -31,8 +30,8 @@ pub(crate) fn start(address: SocketAddr, collect: Collect) -> Result<()> {
     let listener = quorate_util::tcp::listen(address)
         .map_err(|it| Error::new(format!("cannot listen on {address}: {it}")))?;
     info!(address = %listener.local_addr()?, "serving metrics");
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    accept::spawn(listener, slots, move |it| serve(it, Arc::clone(&collect)));
+    let serve = move |_, stream| serve(stream, Arc::clone(&collect));
+    tokio::spawn(async move { accept::serve_each(&[listener], CONNECTIONS_MAX, serve).await });
     Ok(())
 }
 

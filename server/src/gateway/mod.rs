@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_client::tcp::connect as connect_tcp;
+use quorate_client::tcp::{connect as connect_tcp, connect_to};
 use quorate_util::activity::{self, LastActivity};
 use quorate_util::zones::resolvable;
-use quorate_util::{DnsCache, LogThrottle, random};
+use quorate_util::{DnsCache, LogThrottle, accept, random};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
@@ -35,9 +35,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an endpoint may leave a client's first request unanswered before it is probed. A
 /// working member responds, at least with an error, within a few seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The pause after a failed accept, such as when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why the gateway could not start.
 #[derive(Debug, thiserror::Error)]
@@ -149,8 +146,13 @@ impl Gateway {
             options,
             endpoints,
         } = self;
+        let listeners = [listener];
+        let serve = |_, client| {
+            let relay = Arc::clone(&relay);
+            async move { relay.serve(client).await }
+        };
         tokio::join!(
-            accept(&listener, &relay, connections_max),
+            accept::serve_each(&listeners, connections_max, serve),
             retry_failed_endpoints(&relay, options.retry_delay),
             source::follow(&options, &relay, endpoints),
         );
@@ -166,31 +168,6 @@ async fn bind(address: &str) -> io::Result<TcpListener> {
     let found = lookup_host(resolvable(&address)).await?.next();
     let address = found.ok_or_else(|| io::Error::from(io::ErrorKind::AddrNotAvailable))?;
     tcp::listen(address)
-}
-
-async fn accept(listener: &TcpListener, relay: &Arc<Relay>, connections_max: usize) {
-    let mut connections = tokio::task::JoinSet::new();
-    loop {
-        let has_space = connections.len() < connections_max;
-        if !has_space && relay.throttle.allow("full".to_owned()) {
-            warn!("connection limit reached; new clients wait (raise ulimit -n)");
-        }
-        tokio::select! {
-            accepted = listener.accept(), if has_space => match accepted {
-                Ok((client, _)) => {
-                    let relay = Arc::clone(relay);
-                    connections.spawn(async move { relay.serve(client).await });
-                }
-                Err(error) => {
-                    if relay.throttle.allow("accept".to_owned()) {
-                        warn!(%error, "cannot accept connections");
-                    }
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            },
-            Some(_) = connections.join_next() => {}
-        }
-    }
 }
 
 async fn retry_failed_endpoints(relay: &Relay, retry_delay: Duration) {
@@ -344,8 +321,7 @@ async fn addresses(
 }
 
 async fn connect(address: &str) -> Result<TcpStream, String> {
-    let connecting = async { connect_tcp(lookup_host(resolvable(address)).await?).await };
-    with_timeout(connecting).await
+    with_timeout(connect_to(address)).await
 }
 
 async fn with_timeout<E: ToString>(

@@ -65,7 +65,7 @@ impl<'a> Scan<'a> {
             keys_only: self.keys_only,
             ..range.clone().request()
         };
-        let page = self.client.call(request).await?;
+        let page = self.client.call_idempotent(request).await?;
         if self.revision == 0 {
             self.revision = page.header.unwrap_or_default().revision;
         }

@@ -8,16 +8,13 @@ use bytes::Bytes;
 use futures_util::Stream;
 use prost::Message;
 use quorate_client::GrpcSettings;
-use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange, Login, Rpc, Settings};
+use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange, Login, Rpc, Scan, Settings};
 use quorate_proto as pb;
 use tonic::Streaming;
 
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::output;
-
-/// With values of 1.5 MiB, a page still fits in the 2 GiB that etcd can send.
-const PAGE_KEYS: i64 = 1000;
 
 /// The shortest time limit of one attempt, because a page can be large.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
@@ -28,7 +25,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(6);
 const PING_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The text to append to an error of this kind.
-pub(crate) type Advise = fn(ErrorKind, bool) -> &'static str;
+pub(crate) type Advise = fn(ErrorKind) -> &'static str;
 
 pub(crate) struct Cluster {
     advise: Advise,
@@ -88,7 +85,7 @@ impl Cluster {
         let request = pb::RangeRequest {
             count_only: true,
             range_end: Bytes::new(),
-            ..prefix_range(prefix)
+            ..KeyRange::prefix(prefix).request()
         };
         let response = self.call(request).await?;
         Ok(response.header.unwrap_or_default())
@@ -101,20 +98,13 @@ impl Cluster {
         prefix: &[u8],
         mut visit: impl FnMut(pb::KeyValue),
     ) -> Result<i64> {
-        let mut request = prefix_range(prefix);
-        let mut page = self.call(request.clone()).await?;
-        request.revision = page.header.unwrap_or_default().revision;
-        let progress = output::count_progress(activity, page.count.try_into().ok());
-        loop {
-            let last = page.kvs.last().map(|kv| kv.key.clone());
-            progress.inc(page.kvs.len() as u64);
-            page.kvs.into_iter().for_each(&mut visit);
-            let Some(last) = last.filter(|_| page.more) else {
-                return Ok(request.revision);
-            };
-            request.key = [&*last, b"\0"].concat().into();
-            page = self.call(request.clone()).await?;
+        let mut scan = Scan::new(&self.client, vec![KeyRange::prefix(prefix)]);
+        let progress = output::count_progress(activity, None);
+        while let Some(kv) = scan.next().await.map_err(|it| self.explain(&it))? {
+            progress.inc(1);
+            visit(kv);
         }
+        Ok(scan.revision)
     }
 
     pub(crate) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response> {
@@ -164,7 +154,7 @@ impl Cluster {
 
     /// Adds the label and advice to an error, and marks it as transient if waiting may help.
     pub(crate) fn explain(&self, error: &CallError) -> Error {
-        let advice = (self.advise)(error.kind, false);
+        let advice = (self.advise)(error.kind);
         // A connection error starts with its URL. If that is the only one, the label has it too.
         let without_url = match self.client.urls() {
             [url] => error.message.strip_prefix(&format!("{url}: ")),
@@ -177,12 +167,5 @@ impl Cluster {
         } else {
             Error::new(message)
         }
-    }
-}
-
-fn prefix_range(prefix: &[u8]) -> pb::RangeRequest {
-    pb::RangeRequest {
-        limit: PAGE_KEYS,
-        ..KeyRange::prefix(prefix).request()
     }
 }

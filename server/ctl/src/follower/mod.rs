@@ -1,13 +1,9 @@
 //! The parts with which `import --from-v3` and `move` copy from a running cluster.
 
-pub(crate) mod activity;
 pub(crate) mod cluster;
 pub(crate) mod credentials;
 pub(crate) mod leases;
 pub(crate) mod policy;
-pub(crate) mod snapshot;
-pub(crate) mod source_watch;
-pub(crate) mod users;
 
 /// The most small requests that are in flight at a time.
 pub(crate) const CONCURRENCY: usize = 128;

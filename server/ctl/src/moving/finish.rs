@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_client::http1::is_quorate;
+use quorate_client::tcp::connect_to;
 use quorate_proto as pb;
 use tokio::time::{sleep, timeout};
 
@@ -19,7 +20,7 @@ use super::findings::Findings;
 use super::plan::{self, Phase, Side};
 use super::readiness::Readiness;
 use super::relay::host_and_port;
-use super::stores::{advise, connect, is_fenced};
+use super::stores::{advise, is_fenced};
 use super::switch::{Mode, PROBE_TIMEOUT, Switch};
 use crate::error::{Error, Result};
 use crate::follower::cluster::Cluster;
@@ -171,7 +172,10 @@ impl<'a> Finish<'a> {
         let stores = self.switch.readiness.stores;
         let members = stores.etcd.client.urls().iter().map(async |url| {
             let address = host_and_port("--from", url).ok()?;
-            timeout(PROBE_TIMEOUT, connect(&address)).await.ok()?.ok()?;
+            timeout(PROBE_TIMEOUT, connect_to(&address))
+                .await
+                .ok()?
+                .ok()?;
             // A frozen member accepts connections too. Only quorate may have taken the port.
             let version = stores.activity(Side::Etcd).get(url, "/version").await;
             (!version.is_ok_and(|it| is_quorate(&it.headers))).then(|| url.clone())

@@ -26,6 +26,7 @@
 //! - No lease ends earlier because of a switch.
 //! - Before the first switch or fence, nothing changes etcd.
 
+mod activity;
 mod check;
 mod control;
 mod copy;
@@ -40,6 +41,7 @@ mod relay;
 mod relays;
 mod renewal;
 mod service;
+mod snapshot;
 mod state;
 mod steps;
 mod stores;

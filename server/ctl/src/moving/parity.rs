@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use futures_util::TryFutureExt as _;
 use futures_util::future::{join_all, try_join_all};
 use http::StatusCode;
 use quorate_client::v3::{CallError, Client, ErrorKind, KeyRange};
@@ -21,12 +22,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use x509_parser::extensions::GeneralName;
 
-use super::check::probes::{self, QUOTA_DEFAULT};
+use super::activity::Activity;
+use super::check::probes::{self, Probed, QUOTA_DEFAULT};
 use super::findings::Findings;
 use super::plan::Side;
 use super::stores::Stores;
 use crate::error::{Error, Result};
-use crate::follower::activity::Activity;
 use crate::follower::credentials::with_endpoints;
 use crate::follower::{name_keys, policy};
 use crate::options::Options;
@@ -34,10 +35,6 @@ use crate::options::Options;
 /// What etcd's members allow, taken together: a client may be using any of them.
 #[derive(Default)]
 struct Allowed {
-    txn_ops: usize,
-    request_bytes: usize,
-    /// `None` if no member shows its metrics at a URL of `--from`.
-    quota: Option<u64>,
     serves_json: bool,
     /// Whether a client needs no certificate.
     admits_anonymous: bool,
@@ -53,10 +50,13 @@ struct Member<'a> {
 
 /// Fails for each setting with which the copy would refuse a client that etcd serves.
 pub(super) async fn compare(stores: &Stores, has_relays: bool) -> Result<Findings> {
-    let (etcd, copy) = tokio::try_join!(Allowed::probe(stores), Member::read_all(stores))?;
+    let (client, http) = (&stores.etcd.client, stores.activity(Side::Etcd));
+    let limits = probes::probe(client, client.urls(), http).map_err(|it| stores.etcd.explain(&it));
+    let (limits, etcd, copy) =
+        tokio::try_join!(limits, Allowed::probe(stores), Member::read_all(stores))?;
     let mut found = Findings::default();
-    compare_limits(&etcd, &copy, &mut found);
-    compare_quotas(stores, &etcd, &mut found).await?;
+    compare_limits(&limits, etcd.serves_json, &copy, &mut found);
+    compare_quotas(stores, &limits, &mut found).await?;
     // Without relays, the clients get new URLs, and can get new TLS files with them.
     for (message, fix) in tls_differences(stores, &etcd, &copy).await? {
         match has_relays {
@@ -101,42 +101,21 @@ pub(super) async fn ensure_protected(stores: &Stores) -> Result<()> {
 impl Allowed {
     async fn probe(stores: &Stores) -> Result<Self> {
         let urls = stores.etcd.client.urls().iter();
-        let members = try_join_all(urls.map(|url| Self::probe_member(stores, url))).await?;
-        Ok(members.into_iter().fold(Self::default(), |a, b| Self {
-            txn_ops: a.txn_ops.max(b.txn_ops),
-            request_bytes: a.request_bytes.max(b.request_bytes),
-            quota: a.quota.max(b.quota),
-            serves_json: a.serves_json || b.serves_json,
-            admits_anonymous: a.admits_anonymous || b.admits_anonymous,
-            reads_common_names: a.reads_common_names || b.reads_common_names,
-        }))
-    }
-
-    async fn probe_member(stores: &Stores, url: &str) -> Result<Self> {
-        let (member, http) = (stores.etcd.client.at(url), stores.activity(Side::Etcd));
-        let failed = |error: CallError| stores.etcd.explain(&error);
-        if (member.call(pb::StatusRequest {}).await.map_err(failed)?).is_learner {
-            return Ok(Self::default());
+        let mut all = Self::default();
+        for url in urls {
+            let (gateway, is_open, reads_names) = tokio::join!(
+                stores.activity(Side::Etcd).get(url, "/v3/kv/range"),
+                admits_anonymous(stores, url),
+                reads_common_names(&stores.etcd.options, url),
+            );
+            // With --listen-client-http-urls, this URL serves no HTTP. With authentication, etcd
+            // may refuse our certificate before it looks for the route.
+            let unserved = [StatusCode::NOT_FOUND, StatusCode::BAD_REQUEST];
+            all.serves_json |= gateway.is_ok_and(|it| !unserved.contains(&it.status));
+            all.admits_anonymous |= is_open?;
+            all.reads_common_names |= reads_names?;
         }
-        let (txn_ops, request_bytes, metrics, gateway, is_open, reads_names) = tokio::join!(
-            probes::txn_ops(&member),
-            probes::request_bytes(&member),
-            http.metrics(url),
-            http.get(url, "/v3/kv/range"),
-            admits_anonymous(stores, url),
-            reads_common_names(&stores.etcd.options, url),
-        );
-        // With --listen-client-http-urls, this URL serves no HTTP. With authentication, etcd may
-        // refuse our certificate before it looks for the route.
-        let unserved = [StatusCode::NOT_FOUND, StatusCode::BAD_REQUEST];
-        Ok(Self {
-            txn_ops: txn_ops.map_err(failed)?,
-            request_bytes: request_bytes.map_err(failed)?.unwrap_or(usize::MAX),
-            quota: metrics.ok().and_then(|it| probes::quota(&it)),
-            serves_json: gateway.is_ok_and(|it| !unserved.contains(&it.status)),
-            admits_anonymous: is_open?,
-            reads_common_names: reads_names?,
-        })
+        Ok(all)
     }
 }
 
@@ -169,7 +148,7 @@ impl<'a> Member<'a> {
     }
 }
 
-fn compare_limits(etcd: &Allowed, copy: &[Member<'_>], found: &mut Findings) {
+fn compare_limits(etcd: &Probed, serves_json: bool, copy: &[Member<'_>], found: &mut Findings) {
     let mut require = |flag: &str, is_lacking: &dyn Fn(&Member<'_>) -> bool| {
         if let Some(names) = names(copy, is_lacking) {
             let message = format!("etcd has {flag}, but quorate allows less at {names}");
@@ -183,7 +162,7 @@ fn compare_limits(etcd: &Allowed, copy: &[Member<'_>], found: &mut Findings) {
     });
     require(&format!("--max-txn-ops={ops}"), &|it| limits(it).1 < ops);
     require("--enable-grpc-gateway=true", &|it| {
-        etcd.serves_json && it.has("enable-grpc-gateway", "false")
+        serves_json && it.has("enable-grpc-gateway", "false")
     });
     if etcd.request_bytes > BODY_BYTES_MAX {
         let message = format!("etcd accepts requests above quorate's most, {BODY_BYTES_MAX} bytes");
@@ -193,7 +172,7 @@ fn compare_limits(etcd: &Allowed, copy: &[Member<'_>], found: &mut Findings) {
 
 /// quorate counts no history, and its default depends on the memory. So a lower quota is an
 /// obstacle only if the data nears it, or if the operator has raised etcd's.
-async fn compare_quotas(stores: &Stores, etcd: &Allowed, found: &mut Findings) -> Result<()> {
+async fn compare_quotas(stores: &Stores, etcd: &Probed, found: &mut Findings) -> Result<()> {
     let (mut quota, mut used) = (u64::MAX, 0);
     for (_, metrics) in stores.activity(Side::Quorate).scrape().await {
         let metrics = metrics?;
@@ -270,11 +249,8 @@ async fn tls_differences(
 async fn missing_names(stores: &Stores) -> Result<BTreeSet<String>> {
     let certificates = async |side| {
         let store = stores.get(side);
-        let urls = store
-            .client
-            .urls()
-            .iter()
-            .filter(|it| it.starts_with("https:"));
+        let urls = store.client.urls().iter();
+        let urls = urls.filter(|it| it.starts_with("https:"));
         try_join_all(urls.map(|url| served_certificate(&store.options, url))).await
     };
     let (etcd, copy) = tokio::try_join!(certificates(Side::Etcd), certificates(Side::Quorate))?;
@@ -282,16 +258,11 @@ async fn missing_names(stores: &Stores) -> Result<BTreeSet<String>> {
     for (host, certificate) in &etcd {
         let is_paired = copy.iter().any(|(it, _)| it == host);
         let candidates = copy.iter().filter(|(it, _)| it == host || !is_paired);
-        let is_covered = |name: &str| {
-            candidates
-                .clone()
-                .any(|it| verify_host(&it.1, name).is_ok())
-        };
-        missing.extend(
-            host_names(certificate)
-                .into_iter()
-                .filter(|it| !is_covered(it)),
-        );
+        let mut names = host_names(certificate);
+        for (_, candidate) in candidates {
+            names.retain(|name| verify_host(candidate, name).is_err());
+        }
+        missing.extend(names);
     }
     Ok(missing)
 }
@@ -306,14 +277,9 @@ async fn served_certificate(
     let host = name.to_str().into_owned();
     let config = unverified_tls_config(&options.trust()?).map_err(Error::new)?;
     let stream = TcpStream::connect((&*host, uri.port_u16().unwrap_or(443))).await?;
-    let stream = TlsConnector::from(Arc::new(config))
-        .connect(name, stream)
-        .await?;
-    let certificate = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .and_then(<[_]>::first);
+    let connector = TlsConnector::from(Arc::new(config));
+    let (_, session) = connector.connect(name, stream).await?.into_inner();
+    let certificate = session.peer_certificates().and_then(<[_]>::first);
     let certificate = certificate.ok_or_else(|| Error::new(format!("{url} has no certificate")))?;
     Ok((host, certificate.clone()))
 }
@@ -342,23 +308,15 @@ fn host_names(certificate: &CertificateDer<'_>) -> Vec<String> {
 async fn admits_anonymous(stores: &Stores, url: &str) -> Result<bool> {
     let (etcd, certified) = (&stores.etcd, stores.etcd.client.at(url));
     let mut options = etcd.options.anonymous();
-    if options
-        .cert_file
-        .take()
-        .zip(options.key_file.take())
-        .is_none()
-        || !uses_tls(url)
-    {
+    if options.cert_file.is_none() || !uses_tls(url) {
         return Ok(true);
     }
+    (options.cert_file, options.key_file) = (None, None);
     let certified = certified.with_total_timeout(options.total_timeout);
     let failed = |error: CallError| etcd.explain(&error);
     certified.call(pb::StatusRequest {}).await.map_err(failed)?;
-    match client_at(&options, url)
-        .await?
-        .call(pb::StatusRequest {})
-        .await
-    {
+    let anonymous = client_at(&options, url).await?;
+    match anonymous.call(pb::StatusRequest {}).await {
         Err(error) if error.kind == ErrorKind::TimedOut => return Err(failed(error)),
         Err(error) if error.kind.may_pass() => {}
         Ok(_) | Err(_) => return Ok(true),
@@ -377,13 +335,9 @@ async fn reads_common_names(options: &Options, url: &str) -> Result<bool> {
         serializable: true,
         ..KeyRange::single(b"\0").request()
     };
-    let result = client_at(&options.anonymous(), url)
-        .await?
-        .call(request)
-        .await;
-    Ok(result
-        .err()
-        .is_none_or(|it| it.kind == ErrorKind::PermissionDenied))
+    let client = client_at(&options.anonymous(), url).await?;
+    let error = client.call(request).await.err();
+    Ok(error.is_none_or(|it| it.kind == ErrorKind::PermissionDenied))
 }
 
 async fn client_at(options: &Options, url: &str) -> Result<Client> {
@@ -393,20 +347,13 @@ async fn client_at(options: &Options, url: &str) -> Result<Client> {
 
 /// The results of the members that have responded. Fails if none has.
 fn responses<T>(results: Vec<Result<T>>) -> Result<Vec<T>> {
-    match results
-        .iter()
-        .map(Result::as_ref)
-        .min_by_key(std::result::Result::is_err)
-    {
-        Some(Err(error)) => Err(Error::unavailable(error)),
-        Some(Ok(_)) | None => Ok(results.into_iter().flatten().collect()),
+    match results.first() {
+        Some(Err(error)) if results.iter().all(Result::is_err) => Err(Error::unavailable(error)),
+        Some(_) | None => Ok(results.into_iter().flatten().collect()),
     }
 }
 
 fn names(copy: &[Member<'_>], is_affected: impl Fn(&Member<'_>) -> bool) -> Option<String> {
-    name_keys(
-        copy.iter()
-            .filter(|it| is_affected(it))
-            .map(|it| &it.status.name),
-    )
+    let affected = copy.iter().filter(|it| is_affected(it));
+    name_keys(affected.map(|it| &it.status.name))
 }

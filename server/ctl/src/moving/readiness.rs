@@ -9,15 +9,16 @@ use quorate_proto as pb;
 use quorate_util::text::counted;
 use tokio::time::timeout;
 
-use super::copy::Copier;
+use super::check::check_alarms;
+use super::copy::{Copier, users};
 use super::findings::Findings;
 use super::parity;
 use super::plan::{Phase, Side};
 use super::relay::protocol::Route;
 use super::relays::{Relays, process_at};
-use super::stores::{Stores, alarms, is_compacted, member_id};
+use super::stores::{Stores, is_compacted, member_id};
 use crate::error::{Error, Result};
-use crate::follower::{name_keys, policy, users};
+use crate::follower::{name_keys, policy};
 
 /// A copy that needs longer to get the primary's current revision lags.
 const LAG_MAX: Duration = Duration::from_secs(3);
@@ -223,14 +224,7 @@ impl Readiness<'_> {
 
     async fn check_etcd(&self) -> Result<Findings> {
         let (mut found, etcd) = (Findings::default(), &self.stores.etcd);
-        if let Some(alarm) = alarms(etcd).await?.first() {
-            let message = format!("etcd has the alarm {}", alarm.alarm().as_str_name());
-            found.fail(
-                "etcd",
-                message,
-                "remove its cause, and run `etcdctl alarm disarm`",
-            );
-        }
+        check_alarms(etcd, &mut found).await?;
         if self.primary() == Side::Quorate {
             return Ok(found);
         }

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
+use quorate_client::tcp::connect_to;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
@@ -14,7 +15,6 @@ use super::plan::Side;
 use super::relay::host_and_port;
 use super::relay::protocol::{Connection, GREETING, Key, Members, Report, Request, Route};
 use super::state::Directory;
-use super::stores::connect;
 use crate::error::{Error, Result};
 
 const KEY_FILE: &str = "relay.pem";
@@ -171,7 +171,7 @@ impl Relays {
         let exchange = async {
             let mut connection = match relay.idle.take() {
                 Some(connection) => connection,
-                None => self.key.connect(connect(&relay.address).await?).await?,
+                None => self.key.connect(connect_to(&relay.address).await?).await?,
             };
             connection.write(&request).await?;
             let response = connection.read().await?;
@@ -195,7 +195,7 @@ impl Relay {
 /// not at all.
 pub(super) async fn process_at(url: &str) -> Option<u64> {
     let greet = async {
-        let mut stream = connect(&host_and_port("URL", url)?).await?;
+        let mut stream = connect_to(&host_and_port("URL", url)?).await?;
         stream.write_all(GREETING).await?;
         let mut response = Vec::new();
         stream.take(9).read_to_end(&mut response).await?;

@@ -5,21 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::join_all;
-use quorate_client::tcp;
 use quorate_client::v3::{Client, ErrorKind, KeyRange};
 use quorate_health::findings::{samples, series};
 use quorate_proto as pb;
 use quorate_proto::MoveRole;
 use quorate_proto::alarm_request::AlarmAction;
 use quorate_util::random;
-use quorate_util::zones::resolvable;
-use tokio::net::{TcpStream, lookup_host};
 use tracing::warn;
 
+use super::activity::{Activity, open_calls};
 use super::plan::{Phase, Side};
 use super::state::{Directory, State, StateFile};
 use crate::error::{Error, Result};
-use crate::follower::activity::{Activity, open_calls};
 use crate::follower::cluster::Cluster;
 use crate::options::Options;
 
@@ -353,12 +350,8 @@ pub(super) async fn member_id(activity: &Activity, url: &str) -> Result<u64> {
     id.ok_or_else(|| Error::new("/metrics names no member"))
 }
 
-pub(super) async fn connect(host_and_port: &str) -> Result<TcpStream> {
-    Ok(tcp::connect(lookup_host(resolvable(host_and_port)).await?).await?)
-}
-
 #[expect(clippy::wildcard_enum_match_arm, reason = "others need no advice")]
-pub(super) const fn advise(kind: ErrorKind, _: bool) -> &'static str {
+pub(super) const fn advise(kind: ErrorKind) -> &'static str {
     match kind {
         ErrorKind::NoUser | ErrorKind::PermissionDenied => {
             "; a move needs the root role, through --username or a certificate"

@@ -151,7 +151,7 @@ impl Import {
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "others need no advice")]
-const fn advise(kind: ErrorKind, _: bool) -> &'static str {
+const fn advise(kind: ErrorKind) -> &'static str {
     match kind {
         ErrorKind::NoUser | ErrorKind::PermissionDenied => {
             "; --from-username must be able to read the source, and --username must be root \

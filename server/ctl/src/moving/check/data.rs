@@ -16,8 +16,9 @@ use tokio::task::spawn_blocking;
 use super::settings::{Limits, REQUEST_BYTES_MAX};
 use crate::error::{Error, Result};
 use crate::follower::cluster::Cluster;
-use crate::follower::{name_keys, snapshot};
+use crate::follower::name_keys;
 use crate::moving::findings::Findings;
+use crate::moving::snapshot;
 
 /// Small keys take about this much more memory than the quota counts.
 const UNCOUNTED_KEY_BYTES: u64 = 100;

@@ -16,9 +16,9 @@ use quorate_util::text::counted;
 use super::findings::Findings;
 use super::stores::{advise, alarms};
 use crate::error::Result;
-use crate::follower::activity::Activity;
 use crate::follower::cluster::Cluster;
 use crate::follower::credentials::{SourceCredentials, with_endpoints};
+use crate::moving::activity::Activity;
 use crate::options::Options;
 use crate::output::errln;
 
@@ -175,13 +175,15 @@ async fn check_members(etcd: &Cluster, found: &mut Findings) -> Result<Vec<Strin
         false if urls.is_empty() => {}
         false => found.ok("members", message),
     }
+    check_alarms(etcd, found).await?;
+    Ok(urls)
+}
+
+pub(super) async fn check_alarms(etcd: &Cluster, found: &mut Findings) -> Result<()> {
     for alarm in alarms(etcd).await? {
         let message = format!("etcd has the alarm {}", alarm.alarm().as_str_name());
-        found.fail(
-            "alarms",
-            message,
-            "remove its cause, and run `etcdctl alarm disarm`",
-        );
+        let fix = "remove its cause, and run `etcdctl alarm disarm`";
+        found.fail("alarms", message, fix);
     }
-    Ok(urls)
+    Ok(())
 }

@@ -5,6 +5,8 @@ use quorate_client::v3::{CallError, Client, ErrorKind};
 use quorate_health::findings::series;
 use quorate_proto as pb;
 
+use crate::moving::activity::Activity;
+
 /// etcd's defaults.
 pub(in crate::moving) const TXN_OPS_DEFAULT: usize = 128;
 pub(in crate::moving) const REQUEST_BYTES_DEFAULT: usize = 3 << 19;
@@ -16,8 +18,37 @@ const TXN_OPS_MAX: usize = 1 << 16;
 /// etcd lets gRPC receive this much more than `--max-request-bytes`.
 const OVERHEAD_BYTES: usize = 512 << 10;
 
-/// `--max-txn-ops`. A learner does not tell.
-pub(in crate::moving) async fn txn_ops(member: &Client) -> Result<usize, CallError> {
+/// The highest limits of a cluster's members, since a client may be using any of them.
+#[derive(Default)]
+pub(in crate::moving) struct Probed {
+    pub(in crate::moving) txn_ops: usize,
+    /// `usize::MAX` if it is above the most that quorate allows.
+    pub(in crate::moving) request_bytes: usize,
+    /// `None` if no member shows its metrics.
+    pub(in crate::moving) quota: Option<u64>,
+}
+
+/// Probes the members at the URLs in `grpc`, and reads the metrics at those of `http`.
+pub(in crate::moving) async fn probe(
+    client: &Client,
+    grpc: &[String],
+    http: &Activity,
+) -> Result<Probed, CallError> {
+    let mut found = Probed::default();
+    for member in grpc.iter().map(|url| client.at(url)) {
+        match txn_ops(&member).await {
+            // This is a learner, which serves no such request.
+            Err(error) if error.kind == ErrorKind::NotServing => continue,
+            ops => found.txn_ops = found.txn_ops.max(ops?),
+        }
+        found.request_bytes = found.request_bytes.max(request_bytes(&member).await?);
+    }
+    let pages = http.scrape().await.into_iter();
+    found.quota = pages.filter_map(|(_, it)| quota(&it.ok()?)).max();
+    Ok(found)
+}
+
+async fn txn_ops(member: &Client) -> Result<usize, CallError> {
     let (mut accepted, mut refused, mut count) = (0, TXN_OPS_MAX + 1, TXN_OPS_DEFAULT);
     while accepted + 1 < refused {
         let request = pb::TxnRequest {
@@ -38,21 +69,20 @@ pub(in crate::moving) async fn txn_ops(member: &Client) -> Result<usize, CallErr
     Ok(accepted)
 }
 
-/// `--max-request-bytes`, or `None` if it is above the most that quorate allows. gRPC refuses the
-/// probe by its header, so little of it is sent.
-pub(in crate::moving) async fn request_bytes(member: &Client) -> Result<Option<usize>, CallError> {
+/// gRPC refuses the probe by its header, so little of it is sent.
+async fn request_bytes(member: &Client) -> Result<usize, CallError> {
     let request = pb::RangeRequest {
         range_end: vec![0; quorate_config::BODY_BYTES_MAX + OVERHEAD_BYTES].into(),
         ..pb::RangeRequest::default()
     };
     let error = match member.call(request).await {
         Err(error) if error.kind != ErrorKind::Invalid => error,
-        Ok(_) | Err(_) => return Ok(None),
+        Ok(_) | Err(_) => return Ok(usize::MAX),
     };
     // The text ends with "(SIZE vs. LIMIT)".
     let text = error.message.rsplit_once(" vs. ");
     match text.and_then(|(_, rest)| rest.strip_suffix(')')?.parse::<usize>().ok()) {
-        Some(limit) => Ok(Some(limit.saturating_sub(OVERHEAD_BYTES))),
+        Some(limit) => Ok(limit.saturating_sub(OVERHEAD_BYTES)),
         None => Err(error),
     }
 }

@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
-use quorate_client::v3::{CallError, Client, ErrorKind};
+use quorate_client::v3::Client;
 use quorate_config::BODY_BYTES_MAX;
 use quorate_config::review::Review;
 use quorate_util::values;
 use serde::Deserialize;
 
 use super::Ports;
-use super::probes::{self, QUOTA_DEFAULT, REQUEST_BYTES_DEFAULT, TXN_OPS_DEFAULT};
-use crate::follower::activity::Activity;
+use super::probes::{self, Probed, QUOTA_DEFAULT, REQUEST_BYTES_DEFAULT, TXN_OPS_DEFAULT};
+use crate::moving::activity::Activity;
 use crate::moving::findings::Findings;
 use crate::options::socket_endpoint;
 
@@ -61,8 +61,9 @@ pub(super) async fn check(
     found: &mut Findings,
 ) -> Limits {
     let mut review = read(http, &ports.http, file, found).await;
-    if let Err(error) = probe(grpc, http, ports, &mut review).await {
-        found.unknown("limits", error, "check that it runs, and the credentials");
+    match probes::probe(grpc, &ports.grpc, http).await {
+        Ok(probed) => add_limits(&probed, &mut review),
+        Err(error) => found.unknown("limits", error, "check that it runs, and the credentials"),
     }
     for error in &review.refused {
         found.fail(
@@ -114,40 +115,19 @@ fn has_socket(urls: &str) -> bool {
 }
 
 /// Adds the limits that differ from the defaults, which may come from variables.
-async fn probe(
-    grpc: &Client,
-    http: &Activity,
-    ports: &Ports,
-    review: &mut Review,
-) -> Result<(), CallError> {
-    let (mut ops, mut bytes, mut quota) = (None, None, None);
-    for member in ports.grpc.iter().map(|url| grpc.at(url)) {
-        match probes::txn_ops(&member).await {
-            // This is a learner.
-            Err(error) if error.kind == ErrorKind::NotServing => continue,
-            found => ops = ops.max(Some(found?)),
-        }
-        let found = probes::request_bytes(&member).await?;
-        bytes = bytes.max(found.or(Some(usize::MAX)));
+fn add_limits(probed: &Probed, Review { changed, .. }: &mut Review) {
+    // 0 means that no member was probed.
+    if ![0, TXN_OPS_DEFAULT].contains(&probed.txn_ops) {
+        changed.insert("max-txn-ops", probed.txn_ops.to_string());
     }
-    for url in &ports.http {
-        quota = quota.max(probes::quota(&http.metrics(url).await.unwrap_or_default()));
-    }
-    let changed = &mut review.changed;
-    if let Some(ops) = ops.filter(|&it| it != TXN_OPS_DEFAULT) {
-        changed.insert("max-txn-ops", ops.to_string());
-    }
-    if let Some(bytes) = bytes.filter(|&it| it != REQUEST_BYTES_DEFAULT) {
-        let text = match bytes {
-            usize::MAX => format!("(above {REQUEST_BYTES_MAX})"),
-            _ => bytes.to_string(),
-        };
-        changed.insert("max-request-bytes", text);
-    }
-    if let Some(quota) = quota.filter(|&it| it != QUOTA_DEFAULT) {
+    match probed.request_bytes {
+        0 | REQUEST_BYTES_DEFAULT => None,
+        usize::MAX => changed.insert("max-request-bytes", format!("(above {REQUEST_BYTES_MAX})")),
+        bytes => changed.insert("max-request-bytes", bytes.to_string()),
+    };
+    if let Some(quota) = probed.quota.filter(|&it| it != QUOTA_DEFAULT) {
         changed.insert("quota-backend-bytes", probes::quota_flag(quota).to_string());
     }
-    Ok(())
 }
 
 async fn read(

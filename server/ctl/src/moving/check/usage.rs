@@ -8,7 +8,7 @@ use quorate_health::findings::{label, series};
 use tokio::time::{Instant, sleep};
 
 use crate::error::Result;
-use crate::follower::activity::{Activity, started_calls};
+use crate::moving::activity::{Activity, started_calls};
 use crate::moving::findings::Findings;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

@@ -19,12 +19,12 @@ use tracing::{debug, info, warn};
 use super::fault::Fault;
 use super::live_watch::{LiveWatch, Outcome};
 use super::revision::Revision;
+use super::source_watch::{SourceWatch, revision_of};
 use super::spool::Spool;
 use crate::error::Error;
 use crate::follower::cluster::Cluster;
-use crate::follower::snapshot;
-use crate::follower::source_watch::{SourceWatch, revision_of};
 use crate::moving::plan::Side;
+use crate::moving::snapshot;
 
 /// With this much in the queue, reading pauses until half of it has been replayed.
 const SPOOL_BYTES_MAX: u64 = 4 << 30;
@@ -109,7 +109,7 @@ impl<'a> Feed<'a> {
     }
 
     async fn watch_after(&self, revision: i64) -> Result<SourceWatch, Error> {
-        SourceWatch::open(self.primary, b"", revision).await
+        SourceWatch::open(self.primary, revision).await
     }
 
     async fn receive(&self, watch: &mut LiveWatch, spool: &RefCell<Spool>) -> Result<(), Fault> {

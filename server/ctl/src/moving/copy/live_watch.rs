@@ -7,8 +7,8 @@
 use std::cell::RefCell;
 use std::io;
 
+use super::source_watch::{SourceWatch, Update, revision_of};
 use super::spool::Spool;
-use crate::follower::source_watch::{SourceWatch, Update, revision_of};
 
 /// Twice what etcd sends at once, so that a short burst needs no successor.
 const SUCCESSOR_LAG_MIN: i64 = 2_000;
@@ -64,7 +64,7 @@ impl LiveWatch {
     /// Waits for the next revisions, and adds them to the queue. Cancel-safe.
     pub(super) async fn receive(&mut self, spool: &RefCell<Spool>) -> io::Result<Outcome> {
         let events = match self.next().await? {
-            Update::Events(events, _) => events,
+            Update::Events(events) => events,
             Update::Gap => return Ok(Outcome::Gap),
             Update::Ended => return Ok(Outcome::Ended),
         };
@@ -90,7 +90,7 @@ impl LiveWatch {
                 update = successor.watch.next() => update,
             };
             match update {
-                Update::Events(events, _) => {
+                Update::Events(events) => {
                     events.iter().try_for_each(|it| successor.spool.push(it))?;
                 }
                 // The current watch may still be intact, and otherwise reports the failure itself.

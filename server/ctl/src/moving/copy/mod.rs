@@ -12,7 +12,9 @@ mod leases;
 mod live_watch;
 mod replay;
 mod revision;
+mod source_watch;
 mod spool;
+pub(super) mod users;
 mod verify;
 
 use std::cell::{Cell, RefCell};
@@ -31,11 +33,11 @@ use super::plan::Side;
 use super::renewal::Renewal;
 use super::stores::{Stores, is_compacted};
 use crate::error::Error;
-use crate::follower::users::{SyncTrigger, Users};
 use fault::Fault;
 use feed::Feed;
 use leases::LeaseCopy;
 use replay::Replay;
+use users::{SyncTrigger, Users};
 use verify::Comparison;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -158,7 +160,7 @@ impl<'a> Copier<'a> {
 
     pub(super) async fn run(&self) -> Infallible {
         let mut changes = self.primary.subscribe();
-        let new_users = || Users::exact(&self.stores.etcd, &self.stores.quorate);
+        let new_users = || Users::new(&self.stores.etcd, &self.stores.quorate);
         let mut users = new_users();
         loop {
             let primary = *changes.borrow_and_update();

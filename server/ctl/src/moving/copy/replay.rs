@@ -19,10 +19,10 @@ use super::feed::Feed;
 use super::large_revision;
 use super::leases::LeaseCopy;
 use super::revision::{Revision, Witness};
+use super::source_watch::{SourceWatch, Update};
 use crate::error::Error;
 use crate::follower::cluster::Cluster;
 use crate::follower::name_keys;
-use crate::follower::source_watch::{SourceWatch, Update};
 use crate::moving::plan::Side;
 
 const WAVE_MAX: usize = 512;
@@ -83,7 +83,7 @@ impl<'a> Replay<'a> {
         let mut watch = SourceWatch::open_in_fragments(self.copy, known).await?;
         while self.copied() < found {
             let events = match watch.next().await {
-                Update::Events(events, _) => events,
+                Update::Events(events) => events,
                 Update::Gap => {
                     let reason = format!("{side} has compacted revisions of an unknown writer");
                     return Err(Fault::Broken(reason));

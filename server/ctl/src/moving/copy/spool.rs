@@ -13,7 +13,7 @@ use prost::Message as _;
 use quorate_proto as pb;
 
 use super::revision::Revision;
-use crate::follower::source_watch::revision_of;
+use super::source_watch::revision_of;
 
 /// A batch ends with the revision that takes it beyond this size.
 const BATCH_BYTES: usize = 256 << 10;

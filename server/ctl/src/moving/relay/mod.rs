@@ -17,20 +17,19 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
 use quorate_proto as pb;
+use quorate_util::accept;
 use quorate_util::files::raise_limit;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
 use super::plan::Side;
 use super::renewal::Renewal;
 use super::stores::{advise, member_id};
-use crate::accept;
 use crate::error::{Error, Result};
-use crate::follower::activity::Activity;
 use crate::follower::cluster::Cluster;
 use crate::follower::credentials::{SourceCredentials, with_endpoints};
+use crate::moving::activity::Activity;
 use crate::options::Options;
 use crate::signals::Signals;
 use forward::Forwarder;
@@ -90,13 +89,19 @@ impl Relay {
         let quorate = with_endpoints(options, &self.to);
         let (from, to) = (etcd.endpoint_urls().await?, quorate.endpoint_urls().await?);
         let forwarder = Arc::new(Forwarder::new());
-        self.serve_clients(&forwarder, &from, &to).await?;
-        let listeners = ports::listen("--control", slice::from_ref(&self.control)).await?;
+        let (client_ports, entries) = ports::listen("--listen", &self.listen).await?;
+        let mut targets = Vec::new();
+        for (listener, entry) in client_ports.iter().zip(entries) {
+            let chosen = Targets::new(entry, &from, &to)?;
+            chosen.refuse_loop(listener.local_addr()?).await?;
+            targets.push(Arc::new(chosen));
+        }
+        let (control_ports, _) = ports::listen("--control", slice::from_ref(&self.control)).await?;
         // This prefers https, since only there can a certificate name the user.
         let renewed_at = from.iter().max().map_or("", String::as_str);
         let control = Control {
             key,
-            forwarder,
+            forwarder: Arc::clone(&forwarder),
             etcd: Cluster::new("etcd", &with_endpoints(&etcd, renewed_at), advise).await?,
             members: [
                 (Side::Etcd, from, Activity::new(&etcd.anonymous()).await?),
@@ -110,50 +115,31 @@ impl Relay {
             is_etcd_copy: Cell::new(false),
             heard_at: Cell::new(Instant::now()),
         };
-        info!("closing the clients' connections until `move run` directs this relay");
+        // Each client needs two files.
+        let connections_max = raise_limit().saturating_sub(OTHER_FILES) / 2;
+        info!(
+            connections_max,
+            "closing connections until `move run` directs this relay"
+        );
+        let forward = |index: usize, client| {
+            let (forwarder, targets) = (Arc::clone(&forwarder), Arc::clone(&targets[index]));
+            // After an error, the client or the store has ended the connection, and knows why.
+            async move { drop(forwarder.serve(client, &targets).await) }
+        };
         let mut signals = Signals::new()?;
         tokio::select! {
             _ = signals.recv() => Ok(()),
-            () = control.serve(listeners.iter().flatten()) => Ok(()),
+            () = accept::serve_each(&client_ports, connections_max, forward) => Ok(()),
+            () = control.serve(&control_ports) => Ok(()),
             never = control.renew_during_silence() => match never {},
         }
-    }
-
-    async fn serve_clients(
-        &self,
-        forwarder: &Arc<Forwarder>,
-        from: &[String],
-        to: &[String],
-    ) -> Result<()> {
-        // Each client needs two files. Further ones wait in the backlog.
-        let connections_max = (raise_limit().saturating_sub(OTHER_FILES) / 2).clamp(1, 1 << 20);
-        let slots = Arc::new(Semaphore::new(connections_max));
-        info!(connections_max, "starting the relay");
-        let listeners = ports::listen("--listen", &self.listen).await?;
-        for (entry, listeners) in self.listen.iter().zip(listeners) {
-            let targets = Targets::new(entry.trim(), from, to)?;
-            for listener in listeners {
-                targets.refuse_loop(listener.local_addr()?).await?;
-                let shared = Arc::new((Arc::clone(forwarder), targets.clone()));
-                accept::spawn(listener, Arc::clone(&slots), move |client| {
-                    let shared = Arc::clone(&shared);
-                    async move {
-                        let (forwarder, targets) = &*shared;
-                        // The client or the store has ended the connection, and knows why.
-                        let _ = forwarder.serve(client, targets).await;
-                    }
-                });
-            }
-        }
-        Ok(())
     }
 }
 
 impl Control {
-    async fn serve(&self, listeners: impl Iterator<Item = &TcpListener>) {
-        let accepted = |it| Box::pin(stream::repeat(it).then(accept::next));
-        let connections = stream::select_all(listeners.map(accepted));
-        let respond = async |stream| {
+    async fn serve(&self, listeners: &[TcpListener]) {
+        let connections = stream::repeat(listeners).then(accept::next);
+        let respond = async |(_, stream)| {
             let Err(error) = self.respond(stream).await;
             debug!(%error, "a control connection has ended");
         };

@@ -1,5 +1,6 @@
 //! Opens a relay's ports, and pairs each with a member of each store.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use quorate_util::endpoint::Endpoint;
@@ -12,7 +13,6 @@ use crate::error::{Error, Result};
 use crate::moving::plan::Side;
 
 /// The `HOST:PORT` to which a port leads in each store.
-#[derive(Clone)]
 pub(super) struct Targets {
     etcd: String,
     quorate: String,
@@ -86,21 +86,23 @@ pub(in crate::moving) fn host_and_port(flag: &str, text: &str) -> Result<String>
 }
 
 /// Listens as a store does: for each entry, at those of its addresses that this machine has.
-pub(super) async fn listen(flag: &str, entries: &[String]) -> Result<Vec<Vec<TcpListener>>> {
+/// Returns the listeners, and the entry of each.
+pub(super) async fn listen<'a>(
+    flag: &str,
+    entries: &'a [String],
+) -> Result<(Vec<TcpListener>, Vec<&'a str>)> {
     let mut resolved = Vec::new();
     for entry in entries {
         let found = lookup_host(resolvable(&host_and_port(flag, entry)?)).await;
         let found = found.map_err(|error| Error::new(format!("{flag} {entry}: {error}")))?;
-        let mut addresses = Vec::from_iter(found);
-        addresses.sort();
-        addresses.dedup();
-        resolved.push(addresses);
+        resolved.push(BTreeSet::from_iter(found));
     }
-    let bind = |(entry, addresses): (&String, &Vec<SocketAddr>)| {
-        let mut listeners = Vec::new();
+    let mut bound = Vec::new();
+    for (entry, addresses) in entries.iter().zip(&resolved) {
+        let before = bound.len();
         for &address in addresses {
             match tcp::listen_beside(address, resolved.iter().flatten()) {
-                Ok(listener) => listeners.push(listener),
+                Ok(listener) => bound.push((listener, entry.trim())),
                 Err(error) if tcp::is_absent(&error) => continue,
                 Err(error) => {
                     return Err(Error::new(format!(
@@ -111,14 +113,12 @@ pub(super) async fn listen(flag: &str, entries: &[String]) -> Result<Vec<Vec<Tcp
             }
             info!(%address, "listening for {flag}");
         }
-        match listeners.is_empty() {
-            true => Err(Error::new(format!(
-                "{flag} {entry}: this machine has no such address"
-            ))),
-            false => Ok(listeners),
+        if bound.len() == before {
+            let message = format!("{flag} {entry}: this machine has no such address");
+            return Err(Error::new(message));
         }
-    };
-    entries.iter().zip(&resolved).map(bind).collect()
+    }
+    Ok(bound.into_iter().unzip())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A watch of all the source's keys that delivers the events of every revision, or else reports a gap.
+//! A watch of all keys that delivers the events of every revision, or else reports a gap.
 
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
@@ -8,20 +8,20 @@ use quorate_proto::watch_request::RequestUnion;
 use tokio::sync::oneshot;
 use tonic::{Status, Streaming};
 
-use super::cluster::Cluster;
 use crate::error::Result;
+use crate::follower::cluster::Cluster;
 
 /// Responses that have already arrived are joined up to this size.
 const BATCH_BYTES: usize = 4 << 20;
 
-pub(crate) enum Update {
-    Events(Vec<pb::Event>, i64),
+pub(super) enum Update {
+    Events(Vec<pb::Event>),
     /// Events are missing, usually because they were compacted.
     Gap,
     Ended,
 }
 
-pub(crate) struct SourceWatch {
+pub(super) struct SourceWatch {
     /// Dropping this ends the stream of requests, which would otherwise keep the call open.
     _keep_open: oneshot::Sender<()>,
     responses: Streaming<pb::WatchResponse>,
@@ -35,13 +35,13 @@ pub(crate) struct SourceWatch {
 }
 
 impl SourceWatch {
-    pub(crate) async fn open(source: &Cluster, _: &[u8], revision: i64) -> Result<Self> {
+    pub(super) async fn open(source: &Cluster, revision: i64) -> Result<Self> {
         Self::create(source, revision, false).await
     }
 
     /// For a watch that is behind, etcd otherwise puts a thousand revisions of any size into one
     /// message. But fragments cost it much time in a revision of many keys.
-    pub(crate) async fn open_in_fragments(source: &Cluster, revision: i64) -> Result<Self> {
+    pub(super) async fn open_in_fragments(source: &Cluster, revision: i64) -> Result<Self> {
         Self::create(source, revision, true).await
     }
 
@@ -66,12 +66,12 @@ impl SourceWatch {
     }
 
     /// The revisions that the source had not yet sent with its last response.
-    pub(crate) const fn lag(&self) -> i64 {
+    pub(super) const fn lag(&self) -> i64 {
         self.latest - self.revision
     }
 
     /// Waits for the next batch of events, or for the end of the watch. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Update {
+    pub(super) async fn next(&mut self) -> Update {
         let (mut events, start) = (Vec::new(), self.revision);
         let mut bytes = 0;
         while self.end.is_none() && bytes < BATCH_BYTES {
@@ -92,7 +92,7 @@ impl SourceWatch {
         }
         match self.revision == start {
             true => self.end.take().unwrap_or(Update::Ended),
-            false => Update::Events(events, self.revision),
+            false => Update::Events(events),
         }
     }
 
@@ -130,6 +130,6 @@ impl SourceWatch {
     }
 }
 
-pub(crate) fn revision_of(event: &pb::Event) -> i64 {
+pub(super) fn revision_of(event: &pb::Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }

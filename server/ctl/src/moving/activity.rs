@@ -5,15 +5,15 @@ use http::StatusCode;
 use quorate_health::findings::{label, series};
 use serde_json::Value;
 
-use super::name_keys;
 use crate::client::{Client, Request, Response};
 use crate::error::{Error, Result};
+use crate::follower::name_keys;
 use crate::options::Options;
 
-pub(crate) struct Activity(Client);
+pub(super) struct Activity(Client);
 
 impl Activity {
-    pub(crate) async fn new(options: &Options) -> Result<Self> {
+    pub(super) async fn new(options: &Options) -> Result<Self> {
         let options = Options {
             pin: None,
             ..options.clone()
@@ -22,18 +22,18 @@ impl Activity {
     }
 
     /// The text of each endpoint's metrics.
-    pub(crate) async fn scrape(&self) -> Vec<(&str, Result<String>)> {
+    pub(super) async fn scrape(&self) -> Vec<(&str, Result<String>)> {
         let urls = self.0.seeds().iter().map(String::as_str);
         join_all(urls.map(async |url| (url, self.metrics(url).await))).await
     }
 
-    pub(crate) async fn get(&self, url: &str, path: &str) -> Result<Response> {
+    pub(super) async fn get(&self, url: &str, path: &str) -> Result<Response> {
         self.0.send_to(url, Request::get(path)).await
     }
 
     /// Names some of the v2 keys that are not v3 keys too, if there are any. A listing leaves out
     /// hidden keys.
-    pub(crate) async fn v2_keys(&self) -> Result<Option<String>> {
+    pub(super) async fn v2_keys(&self) -> Result<Option<String>> {
         let response = self.0.send(Request::get("/v2/keys/")).await?;
         let has_one_keyspace = quorate_client::http1::is_quorate(&response.headers);
         if response.status == StatusCode::NOT_FOUND || has_one_keyspace {
@@ -44,7 +44,7 @@ impl Activity {
         Ok(name_keys(nodes.filter_map(|node| node["key"].as_str())))
     }
 
-    pub(crate) async fn metrics(&self, url: &str) -> Result<String> {
+    pub(super) async fn metrics(&self, url: &str) -> Result<String> {
         let response = self.get(url, "/metrics").await?;
         let text = String::from_utf8_lossy(&response.body).into_owned();
         if !text.contains("grpc_server_started_total") {
@@ -56,12 +56,12 @@ impl Activity {
 }
 
 /// The calls of a method that a member has started.
-pub(crate) fn started_calls(metrics: &str, method: &str) -> u64 {
+pub(super) fn started_calls(metrics: &str, method: &str) -> u64 {
     count_calls(metrics, "grpc_server_started_total", method)
 }
 
 /// The calls of a method that are in progress at a member.
-pub(crate) fn open_calls(metrics: &str, method: &str) -> u64 {
+pub(super) fn open_calls(metrics: &str, method: &str) -> u64 {
     let handled = count_calls(metrics, "grpc_server_handled_total", method);
     started_calls(metrics, method).saturating_sub(handled)
 }

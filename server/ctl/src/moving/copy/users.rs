@@ -14,9 +14,10 @@ use quorate_core::store::{Auth, Grant, User};
 use quorate_proto as pb;
 use tokio::task::spawn_blocking;
 
-use super::cluster::Cluster;
-use super::{policy, snapshot};
 use crate::error::{Error, Result};
+use crate::follower::cluster::Cluster;
+use crate::follower::policy;
+use crate::moving::snapshot;
 
 /// Sends an auth request. "Already exists" and "not found" are transient errors here: they follow a
 /// repeated request or a concurrent change, and the next attempt lists the names again.
@@ -32,7 +33,7 @@ async fn call<R: Rpc>(cluster: &Cluster, request: R) -> Result<R::Response> {
 
 /// The occasion for reading the source's access rules. Frequent ones allow only cheap checks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SyncTrigger {
+pub(super) enum SyncTrigger {
     /// Keys are about to be written. They must not arrive before the rules that protect them.
     Write,
     Tick,
@@ -40,7 +41,7 @@ pub(crate) enum SyncTrigger {
     Cutover,
 }
 
-pub(crate) struct Users<'a> {
+pub(super) struct Users<'a> {
     source: &'a Cluster,
     target: &'a Cluster,
     /// The [`Self::version`] that was last copied.
@@ -52,7 +53,7 @@ pub(crate) struct Users<'a> {
 
 impl<'a> Users<'a> {
     /// The target will equal the source, even if that turns its authentication off.
-    pub(crate) fn exact(source: &'a Cluster, target: &'a Cluster) -> Self {
+    pub(super) fn new(source: &'a Cluster, target: &'a Cluster) -> Self {
         Self {
             source,
             target,
@@ -62,7 +63,7 @@ impl<'a> Users<'a> {
         }
     }
 
-    pub(crate) async fn sync(&mut self, trigger: SyncTrigger) -> Result<()> {
+    pub(super) async fn sync(&mut self, trigger: SyncTrigger) -> Result<()> {
         if trigger == SyncTrigger::Write {
             // With etcd 3.4, `version` takes a request for each user and role, which is too slow
             // before every write. While authentication is off, only check that it still is.
@@ -260,7 +261,7 @@ impl<'a> Users<'a> {
 
 /// Describes whether authentication is on, and each user and role, for a comparison of two
 /// clusters. It cannot cover passwords.
-pub(crate) async fn describe(cluster: &Cluster) -> Result<BTreeMap<String, String>> {
+pub(in crate::moving) async fn describe(cluster: &Cluster) -> Result<BTreeMap<String, String>> {
     let is_enabled = policy::is_enabled(cluster).await?;
     let mut items = BTreeMap::from([("authentication".to_owned(), is_enabled.to_string())]);
     let (users, mut roles) = names(cluster).await?;

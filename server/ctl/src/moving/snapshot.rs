@@ -9,14 +9,14 @@ use quorate_client::v3::CallError;
 use quorate_proto as pb;
 use tokio::time::timeout;
 
-use super::cluster::Cluster;
 use crate::error::{Error, Result};
+use crate::follower::cluster::Cluster;
 use crate::output;
 use crate::snapshot::download::IDLE_TIMEOUT;
 
 /// Returns a file in `directory`, or else in `TMPDIR`. It has no name, so no copy of the database
 /// remains if the process is killed.
-pub(crate) async fn download(
+pub(super) async fn download(
     source: &Cluster,
     activity: &str,
     directory: Option<&Path>,
