@@ -17,6 +17,7 @@ pub(crate) const PAGES: &[(&str, &str)] = pages![
     "limits.md",
     "load.md",
     "membership.md",
+    "move.md",
     "operations.md",
     "production.md",
     "quoratectl.md",

@@ -76,6 +76,21 @@ async fn opens_an_unfinished_move_of_0_6_0() {
     assert_eq!(call("kv/range", &token, all).await.1["kvs"], keys);
     let (_, refusal) = call("kv/put", &token, json!({"key": v3::b64("a")})).await;
     assert_contains(&refusal.to_string(), "move");
+
+    // A one-way switch of 0.6.0 left this role, in which the cluster serves with frozen leases.
+    let role = json!({"role": "HANDOVER", "owner": 1});
+    call("migration/move", &token, role).await;
+    let ctl = Ctl(format!("http://{}", server.address));
+    let doctor = ctl
+        .spawn("--user root:secret doctor --strict")
+        .finish()
+        .await;
+    assert_contains(&doctor.stdout, "has frozen the leases");
+    let finish = format!("--user root:secret move finish --to {} --force", ctl.0);
+    ctl.ok(&format!("{finish} --yes")).await;
+    let doctor = ctl.spawn("--user root:secret doctor").finish().await;
+    assert!(!doctor.stdout.contains("move from etcd"));
+    ctl.ok("--user root:secret put a b").await;
 }
 
 /// The archive has the directory of `init`. In it, b was demoted and has then replaced the cluster.

@@ -1,8 +1,8 @@
-//! Notes on a deployment that works now, but would make a later failure worse.
+//! Notes on a deployment that works now, but would make a later failure worse, and on a move.
 
 use quorate_core::store::v3::MoveRole;
 
-use super::finding::Note;
+use super::finding::{Advice, Finding, Note};
 use super::survey::{Member, Survey};
 
 pub(super) fn notes(survey: &Survey) -> Vec<Note> {
@@ -38,11 +38,26 @@ fn short_history(survey: &Survey) -> Option<Note> {
     Some(Note::new("history", message))
 }
 
-fn unfinished_move(survey: &Survey) -> Option<Note> {
+/// A switch freezes the leases only for a moment, while the relays hold all connections.
+pub(super) fn frozen_leases(survey: &Survey) -> Option<Finding> {
+    let cause = "a move from etcd has frozen the leases, so a dead client keeps its locks";
+    let fix = Advice::Wait.with(
+        "wait for the switch, or start `quoratectl move run`. If etcd has stopped for good, run \
+         `quoratectl move finish --to URLS --force`",
+    );
+    let is_frozen = move_role(survey)? == MoveRole::Handover;
+    is_frozen.then(|| Finding::warning("move", cause, fix.see("docs/move.md#failures")))
+}
+
+fn move_role(survey: &Survey) -> Option<MoveRole> {
     let (_, newest) = survey.running().max_by_key(|(_, status)| status.applied)?;
-    let effect = match newest.move_role? {
+    newest.move_role
+}
+
+fn unfinished_move(survey: &Survey) -> Option<Note> {
+    let effect = match move_role(survey)? {
         MoveRole::Copy => "it is the copy, so it refuses clients' writes, and no lease expires",
-        MoveRole::Handover => "no lease expires",
+        MoveRole::Handover => return None,
         MoveRole::Primary => "it refuses v2 writes, imports and purges",
     };
     let message =

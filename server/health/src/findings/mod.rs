@@ -54,6 +54,7 @@ pub fn assess(survey: &Survey) -> Vec<Finding> {
     findings.extend(restart::check(survey));
     findings.extend(clients::check(survey));
     findings.extend(crashes::check(survey));
+    findings.extend(deployment::frozen_leases(survey));
     findings.extend(signals::check(survey));
     findings.extend(bottleneck::check(survey));
     let (mut backup, recovery) = (backup::check(survey), recovery::check(survey));
