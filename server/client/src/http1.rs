@@ -1,7 +1,6 @@
 //! The pooled HTTP/1 client on which requests to members, discovery services and S3 are built.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{HeaderMap, SERVER};
@@ -16,10 +15,6 @@ use rustls::{ClientConfig, SupportedProtocolVersion};
 
 pub use crate::dial::Hosts;
 use crate::dial::{Dialer, server_name};
-
-/// Concurrent requests can leave a connection in the pool that has never sent a byte, and etcd 3.5
-/// does not finish its shutdown while it has such a one. The pool closes it within twice this time.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// An HTTP/1 client with a connection pool.
 pub type HttpClient = Client<HttpsConnector<Dialer>, Full<Bytes>>;
@@ -47,7 +42,6 @@ pub(crate) fn with_tls(dialer: Dialer, tls: ClientConfig) -> HttpClient {
         .wrap_connector(dialer);
     Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(IDLE_TIMEOUT)
         .build(https)
 }
 

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
+use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use quorate_client::Outgoing;
@@ -25,6 +25,8 @@ pub(crate) struct Request {
     pub(crate) target: String,
     body: String,
     is_json: bool,
+    /// Whether its connection is not kept for another request.
+    pub(crate) closes: bool,
     pub(crate) timeout: Option<Duration>,
 }
 
@@ -35,6 +37,7 @@ impl Request {
             target: escape(path),
             body: String::new(),
             is_json: false,
+            closes: false,
             timeout: None,
         }
     }
@@ -111,6 +114,9 @@ impl Request {
         };
         if !self.body.is_empty() {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        }
+        if self.closes {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let target = self.target.parse();
         let target = target.map_err(|error| Error::new(format!("invalid request: {error}")))?;

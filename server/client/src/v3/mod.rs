@@ -88,8 +88,13 @@ impl Client {
 
     /// A client with the same settings that uses only this URL.
     pub fn at(&self, url: &str) -> Self {
+        self.among(vec![url.to_owned()])
+    }
+
+    /// The same with several URLs.
+    pub fn among(&self, urls: Vec<String>) -> Self {
         Self {
-            urls: Arc::new([url.to_owned()]),
+            urls: urls.into(),
             state: Arc::default(),
             ..self.clone()
         }

@@ -28,13 +28,13 @@ impl Activity {
     }
 
     pub(super) async fn get(&self, url: &str, path: &str) -> Result<Response> {
-        self.0.send_to(url, Request::get(path)).await
+        self.0.send_to(url, request(path)).await
     }
 
     /// Names some of the v2 keys that are not v3 keys too, if there are any. A listing leaves out
     /// hidden keys.
     pub(super) async fn v2_keys(&self) -> Result<Option<String>> {
-        let response = self.0.send(Request::get("/v2/keys/")).await?;
+        let response = self.0.send(request("/v2/keys/")).await?;
         let has_one_keyspace = quorate_client::http1::is_quorate(&response.headers);
         if response.status == StatusCode::NOT_FOUND || has_one_keyspace {
             return Ok(None);
@@ -53,6 +53,14 @@ impl Activity {
         }
         Ok(text)
     }
+}
+
+/// Concurrent requests can leave a connection in a pool that has never sent a byte, and etcd 3.5
+/// does not finish its shutdown while it has such a one.
+fn request(path: &str) -> Request {
+    let mut request = Request::get(path);
+    request.closes = true;
+    request
 }
 
 /// The calls of a method that a member has started.

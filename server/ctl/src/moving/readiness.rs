@@ -1,10 +1,11 @@
 //! Finds the obstacles to a switch. `move status` prints them, and `move switch` refuses for them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, join_all};
+use quorate_client::v3::{Client, KeyRange};
 use quorate_proto as pb;
 use quorate_util::text::counted;
 use tokio::time::timeout;
@@ -18,10 +19,12 @@ use super::relay::protocol::Route;
 use super::relays::{Relays, process_at};
 use super::stores::{Stores, is_compacted, member_id};
 use crate::error::{Error, Result};
+use crate::follower::cluster::Cluster;
 use crate::follower::{name_keys, policy};
 
 /// A copy that needs longer to get the primary's current revision lags.
 const LAG_MAX: Duration = Duration::from_secs(3);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(6);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 const RETRY: &str = "see the log of `move run`, and try again";
@@ -42,26 +45,35 @@ impl Readiness<'_> {
         let needs_etcd = phase.has_copy() && !phase.is_one_way();
         let sides = needs_etcd.then_some(Side::Etcd).into_iter();
         let members = sides.chain([Side::Quorate]).map(|it| self.check_store(it));
-        join_all(members)
-            .await
-            .into_iter()
-            .for_each(|it| all.append(it));
-        let mut checks: Vec<Check<'_>> = Vec::new();
-        if needs_etcd {
-            checks.push(("relays", self.check_routes().boxed_local()));
+        for found in join_all(members).await {
+            all.append(found);
         }
-        // The other checks would only repeat that a member is down.
-        if needs_etcd && all.have_passed() {
-            checks.extend([
-                ("copy", self.check_copy().boxed_local()),
+        if !needs_etcd {
+            return all;
+        }
+        Self::run(
+            vec![("relays", self.check_routes().boxed_local())],
+            &mut all,
+        )
+        .await;
+        // The other checks would only repeat that a member or a relay is down.
+        if all.have_passed() {
+            // Beside the probes of the others, the copy could seem to lag.
+            Self::run(vec![("copy", self.check_copy().boxed_local())], &mut all).await;
+            let others = vec![
                 ("etcd", self.check_etcd().boxed_local()),
                 ("clients", self.check_clients().boxed_local()),
                 match self.relays.is_empty() {
                     true => ("relays", self.check_no_relay().boxed_local()),
                     false => ("relays", self.check_addresses().boxed_local()),
                 },
-            ]);
+            ];
+            Self::run(others, &mut all).await;
         }
+        all
+    }
+
+    async fn run(checks: Vec<Check<'_>>, all: &mut Findings) {
         let limited = checks
             .into_iter()
             .map(async |(name, it)| (name, timeout(CHECK_TIMEOUT, it).await));
@@ -72,7 +84,6 @@ impl Readiness<'_> {
                 Err(_) => all.unknown(name, "a store or a relay does not respond", RETRY),
             }
         }
-        all
     }
 
     /// Warns of changes to users that the copy lacks. After the fence, it will never get them.
@@ -95,14 +106,33 @@ impl Readiness<'_> {
     async fn check_store(&self, side: Side) -> Findings {
         let (mut found, store) = (Findings::default(), self.stores.get(side));
         let ids = store.client.urls().iter().map(async |url| {
-            let id = timeout(CHECK_TIMEOUT, self.member_at(side, url)).await;
+            let id = timeout(MEMBER_TIMEOUT, self.member_at(side, url)).await;
             id.map_err(|_| Error::new(format!("{url} does not respond")))?
         });
+        let ids = join_all(ids).await;
+        // The store's own client may be waiting for a frozen member.
+        let responding = store
+            .client
+            .urls()
+            .iter()
+            .zip(&ids)
+            .filter(|(_, it)| it.is_ok());
+        let client = store
+            .client
+            .among(responding.map(|(url, _)| url.clone()).collect());
         let members = timeout(CHECK_TIMEOUT, async {
-            store.revision().await?;
-            self.members(side).await
+            if let [Err(error), ..] = &ids[..]
+                && client.urls().is_empty()
+            {
+                return Err(Error::new(format!("{side} does not respond: {error}")));
+            }
+            let read = client
+                .call_idempotent(KeyRange::single(b"\0").request())
+                .await;
+            read.map_err(|it| store.explain(&it))?;
+            started_members(store, &client).await
         });
-        let (ids, members) = tokio::join!(join_all(ids), members);
+        let members = members.await;
         let silent = || Err(Error::new(format!("{side} does not respond")));
         let mut missing = match members.unwrap_or_else(|_| silent()) {
             Ok(members) => members,
@@ -255,15 +285,9 @@ impl Readiness<'_> {
         Ok(status.header.unwrap_or_default().member_id)
     }
 
-    async fn members(&self, store: Side) -> Result<Vec<pb::Member>> {
-        let list = self
-            .stores
-            .get(store)
-            .call(pb::MemberListRequest::default());
-        let mut members = list.await?.members;
-        // Such a member has never started.
-        members.retain(|member| !member.name.is_empty());
-        Ok(members)
+    async fn members(&self, side: Side) -> Result<Vec<pb::Member>> {
+        let store = self.stores.get(side);
+        started_members(store, &store.client).await
     }
 
     /// What the clients would lose.
@@ -324,10 +348,16 @@ impl Readiness<'_> {
         let (etcd, quorate) =
             tokio::try_join!(self.members(Side::Etcd), self.members(Side::Quorate))?;
         let members = |store| if store == Side::Etcd { &etcd } else { &quorate };
+        let urls = etcd.iter().chain(&quorate).flat_map(|it| &it.client_ur_ls);
+        let greetings = BTreeSet::from_iter(urls).into_iter();
+        let greetings = greetings.map(async |url| Some((url, process_at(url).await?)));
+        let processes = BTreeMap::from_iter(join_all(greetings).await.into_iter().flatten());
         for store in [Side::Etcd, Side::Quorate] {
             for url in members(store).iter().flat_map(|it| &it.client_ur_ls) {
-                let process = process_at(url).await;
-                if !reports.iter().any(|it| Some(it.process) == process) {
+                if !reports
+                    .iter()
+                    .any(|it| Some(&it.process) == processes.get(url))
+                {
                     found.fail(
                         "relays",
                         format!("{store} advertises {url}, where no relay of --relays responds"),
@@ -339,13 +369,29 @@ impl Readiness<'_> {
                 }
             }
         }
-        let probes = relays.all.iter().map(async |relay| {
-            let mut behind = relays.members_behind(relay).await?.into_iter();
-            match behind.find(|(store, id)| !members(*store).iter().any(|it| it.id == *id)) {
-                Some((store, _)) => Err(relay.explain(format!("it does not lead to this {store}"))),
-                None => Ok(()),
-            }
-        });
+        let probes = relays
+            .all
+            .iter()
+            .zip(&reports)
+            .map(async |(relay, report)| {
+                let is_here = |url| processes.get(url) == Some(&report.process);
+                for (store, id) in relays.members_behind(relay).await? {
+                    let Some(behind) = members(store).iter().find(|it| it.id == id) else {
+                        return Err(relay.explain(format!("it does not lead to this {store}")));
+                    };
+                    // Another member would show its clients the certificate of another host.
+                    let mut own = members(store).iter();
+                    if let Some(own) = own.find(|it| it.client_ur_ls.iter().any(is_here))
+                        && !behind.client_ur_ls.iter().any(is_here)
+                    {
+                        let (behind, own) = (&behind.name, &own.name);
+                        return Err(
+                            relay.explain(format!("it leads to {behind} of {store}, not {own}"))
+                        );
+                    }
+                }
+                Ok(())
+            });
         for error in join_all(probes).await.into_iter().filter_map(Result::err) {
             let fix = "correct its --from and --to, and give it the credentials of `move run`";
             found.fail("relays", error, fix);
@@ -366,4 +412,13 @@ impl Readiness<'_> {
         }
         Ok(found)
     }
+}
+
+async fn started_members(store: &Cluster, client: &Client) -> Result<Vec<pb::Member>> {
+    let list = client
+        .call_idempotent(pb::MemberListRequest::default())
+        .await;
+    let mut members = list.map_err(|it| store.explain(&it))?.members;
+    members.retain(|member| !member.name.is_empty());
+    Ok(members)
 }

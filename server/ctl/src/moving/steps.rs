@@ -83,7 +83,13 @@ impl<'a> Steps<'a> {
                 true => HOLD_MAX / 4,
                 false => HOLD_MAX,
             };
-            match self.explain(step, timeout(limit, self.take(step)).await.ok()) {
+            let result = self.explain(step, timeout(limit, self.take(step)).await.ok());
+            let primary = self.stores.phase().primary();
+            match result {
+                // The old primary has returned meanwhile.
+                Err(error) if step == Step::CatchUp && self.stores.is_up(primary).await => {
+                    return Err(error);
+                }
                 Err(error) if is_optional => skipped = skipped.or(Some(error)),
                 result => result?,
             }

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_client::v3::{Client, ErrorKind, KeyRange};
@@ -22,6 +23,9 @@ use crate::options::Options;
 
 const NO_MOVE: &str = "the cluster at --to was not restored with `snapshot restore --for-move`, \
     or its move has finished";
+
+/// How long a member may take to show that it is up.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A change of the role can lose against one of this process that had an unknown outcome.
 const ROLE_ATTEMPTS: usize = 3;
@@ -195,6 +199,19 @@ impl Stores {
             self.etcd.call(request).await?;
         }
         Ok(())
+    }
+
+    /// Whether a store may be serving clients: a member has a leader, or enough respond to elect
+    /// one. Each is asked on its own, because one frozen member must not make the store seem down.
+    pub(super) async fn is_up(&self, side: Side) -> bool {
+        let client = &self.get(side).client;
+        let leaders = client.urls().iter().map(async |url| {
+            let member = client.at(url).with_total_timeout(PROBE_TIMEOUT);
+            let status = member.call(pb::StatusRequest {}).await;
+            status.ok().map(|it| it.leader)
+        });
+        let leaders = Vec::from_iter(join_all(leaders).await.into_iter().flatten());
+        2 * leaders.len() > client.urls().len() || leaders.iter().any(|&it| it != 0)
     }
 
     /// Records that the fence has not held, if there is one.

@@ -14,6 +14,7 @@ use super::plan::{self, Phase, Side};
 use super::readiness::Readiness;
 use super::renewal::Renewal;
 use super::steps::Steps;
+use super::stores::PROBE_TIMEOUT;
 use crate::error::{Error, Result};
 use crate::follower::policy;
 
@@ -25,8 +26,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 /// A hold begins once the copy catches up within this time, or no longer gains on the primary.
 const GAP_MAX: Duration = Duration::from_millis(100);
 
-/// How long a store may take to show that it is up.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long `--force` waits for the copy while the primary is up. Leaving a frozen member takes the
+/// copy 12 s.
+const FORCED_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
@@ -251,26 +253,22 @@ impl<'a> Switch<'a> {
             copier,
             relays,
         } = self.readiness;
-        let responds = async |side| {
-            let revision = timeout(PROBE_TIMEOUT, stores.get(side).revision()).await;
-            matches!(revision, Ok(Ok(_)))
-        };
-        let (is_target_up, is_primary_up, synced) = tokio::join!(
-            responds(to),
-            responds(to.other()),
-            timeout(PROBE_TIMEOUT, copier.sync(false))
-        );
-        if !is_target_up {
+        if !stores.is_up(to).await {
             return Err(Error::new(format!(
                 "{to} does not respond; nothing was changed"
             )));
         }
-        if is_primary_up && !matches!(synced, Ok(Ok(_))) {
-            return Err(Error::new(format!(
-                "{} responds, and has writes that the copy lacks; see `move status`. To lose \
-                 them, stop it first",
-                to.other()
-            )));
+        let (deadline, mut mode) = (Instant::now() + FORCED_SYNC_TIMEOUT, Mode::Emergency);
+        while mode == Mode::Emergency && stores.is_up(to.other()).await {
+            if let Ok(Ok(_)) = timeout(PROBE_TIMEOUT, copier.sync(false)).await {
+                mode = Mode::Forced;
+            } else if copier.broken().is_some() || Instant::now() >= deadline {
+                return Err(Error::new(format!(
+                    "{} responds, and has writes that the copy lacks; see `move status`. To lose \
+                     them, stop it first",
+                    to.other()
+                )));
+            }
         }
         relays.reports().await?;
         let mut found = Findings::default();
@@ -281,10 +279,7 @@ impl<'a> Switch<'a> {
             );
             found.warn("copy", message, "keep the data of the other store");
         }
-        match is_primary_up {
-            true => Ok((Mode::Forced, found)),
-            false => Ok((Mode::Emergency, found)),
-        }
+        Ok((mode, found))
     }
 
     /// Makes a change, or undoes it. Returns the error that `mode` has overridden, if any.

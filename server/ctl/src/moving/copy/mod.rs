@@ -291,7 +291,7 @@ impl<'a> Copier<'a> {
                 let (began, waiting) = (Instant::now(), self.waiting.take());
                 let is_thorough = waiting.iter().any(|it| it.is_thorough);
                 let trigger = match is_thorough {
-                    true => SyncTrigger::Cutover,
+                    true => SyncTrigger::Switch,
                     false => SyncTrigger::Tick,
                 };
                 sync_users(trigger).await?;

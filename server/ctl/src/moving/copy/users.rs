@@ -38,7 +38,7 @@ pub(super) enum SyncTrigger {
     Write,
     Tick,
     /// The last copy before a switch, which must miss no change.
-    Cutover,
+    Switch,
 }
 
 pub(super) struct Users<'a> {
@@ -78,7 +78,7 @@ impl<'a> Users<'a> {
         }
         let version = self.version().await?;
         let may_miss_passwords =
-            trigger == SyncTrigger::Cutover && self.auth.is_enabled() && !self.detects_passwords;
+            trigger == SyncTrigger::Switch && self.auth.is_enabled() && !self.detects_passwords;
         if self.copied.as_ref() == Some(&version) && !may_miss_passwords {
             return Ok(());
         }
