@@ -19,7 +19,7 @@ RESET = """
     done
     rm -rf /var/{lib,log}/{,private/}quorate* /etc/{,systemd/system/}quorate* /mnt/* /srv/* \\
         /etc/systemd/system/*.wants/{quorate,etcd}* /usr/local/{bin,lib}/*
-    truncate --no-create --size 0 /etc/fstab /etc/default/quorate{,-backup}
+    truncate --no-create --size 0 /etc/fstab /etc/default/quorate{,-backup,-move,-relay}
     systemctl daemon-reload; journalctl --rotate --vacuum-time 1us
 """
 PURGE = """
@@ -294,6 +294,60 @@ def swap_from_etcd_server(machine):
     machine.check("etcd", "etcd again", "quorate")
 
 
+def move_from_etcd_through_a_reboot(machine):
+    """Follows the page with a as the only host."""
+
+    def follow(*block):
+        text = manual("move", *block).replace("move finish", "move finish --yes")
+        text = text.replace("etcdctl", "quoratectl").replace("save", "save --format etcd")
+        return re.sub(r",([bc]=)?(https://)?[bc]:\d+", "", text)
+
+    def admin(script, **options):
+        return machine.sh(f"cd /root/a-move\n{follow('Move from etcd', 1)}{script}", **options)
+
+    def until(command):
+        machine.wait(command, lambda: "0" in admin(f"{command} >&2 && echo 0", succeeds=None))
+
+    def switch(store):
+        until(f"cd /var/lib; quoratectl move switch {store}")
+
+    def write(key):
+        until(f"quoratectl --endpoints $ETCD put /{key} {key}")
+
+    machine.reset("new")
+    machine.sh("""
+        dpkg --purge etcd-server; systemctl unmask etcd; dpkg --install etcd-server*.deb
+        systemctl stop etcd; rm -r /var/lib/etcd/*; echo 10.0.0.1 a >>/etc/hosts
+        quoratectl init a-move a=a; cd a-move; cp root/client.{crt,key} .; cat a/*-ca.crt >ca.crt
+        install -D -m 644 -t /etc/etcd ca.crt a/{server,peer}.{crt,key}
+        printf 'ETCD_%s\\n' {LISTEN_CLIENT_URLS=https://0.0.0.0,ADVERTISE_CLIENT_URLS=https://a}:2379 \\
+            {CERT_FILE=/etc/etcd/server.crt,KEY_FILE=/etc/etcd/server.key} \\
+            TRUSTED_CA_FILE=/etc/etcd/ca.crt CLIENT_CERT_AUTH=true >/etc/default/etcd
+        systemctl start etcd
+    """)
+    write("before")
+    admin(follow("1. Check") + "".join(follow("2. Keep a copy", it) for it in range(3)))
+    until("cd /var/lib; quoratectl move status")
+    admin("cp /var/lib/quorate-move/relay.pem .\n" + follow("3. Add the relays"))
+    admin(follow("3. Add the relays", 1))
+    machine.sh("""
+        sed -i /LISTEN/s/2379/2378/ /etc/default/etcd; systemctl restart etcd
+        systemctl enable --now quorate-relay
+    """)
+    switch("quorate")
+    write("switched")
+    machine.reboot()
+    write("rebooted")
+    switch("etcd")
+    listing = "quoratectl --endpoints https://a:{} get --prefix --print-value-only /"
+    expected = ["before", "rebooted", "switched"]
+    equal(admin(listing.format(2378)).split(), expected)
+    switch("quorate")
+    admin("cd /var/lib\n" + "".join(follow("5. Finish", it) for it in range(3)))
+    equal(admin(listing.format(2379)).split(), expected)
+    machine.sh("systemctl disable --now quorate-move; rm -r a-move /etc/etcd; dpkg -P etcd-server")
+
+
 def new_data_in_etcds_directory_is_refused(machine):
     machine.reset("new")
     machine.sh("""
@@ -315,6 +369,7 @@ CASES = [
     cluster_with_tls,
     two_disks_through_a_reboot_and_power_cuts,
     swap_from_etcd_server,
+    move_from_etcd_through_a_reboot,
     new_data_in_etcds_directory_is_refused,
     upgrade_the_package_and_go_back,
     a_refused_setting_fails_the_upgrade,
