@@ -59,13 +59,6 @@ def leads(member):
     return "\netcd_server_is_leader 1" in member.send("GET", "/metrics").text
 
 
-def advises_waiting(output):
-    """Whether a command has changed nothing because the copy lags, as on a busy machine."""
-    if is_lag := "Nothing was changed" in output and "wait, or write less" in output:
-        print("the copy lags; trying again")
-    return is_lag
-
-
 class Move(contextlib.ExitStack):
     """Starts etcd. `start` adds the rest. `public` replaces the URLs that the relays take."""
 
@@ -237,13 +230,6 @@ class Move(contextlib.ExitStack):
         equal(self.status()["primary"], primary)
 
     def switch(self, store, *flags):
-        def attempt():
-            done = self.command("switch", store, "--json", *flags, succeeds=None)
-            if advises_waiting(done.stdout + done.stderr):
-                raise OSError(done)
-            assert done.returncode == 0, done
-            return json.loads(done.stdout)
-
-        result = eventually("the copy to catch up", attempt)
+        result = json.loads(self.command("switch", store, "--json", *flags).stdout)
         equal(result["primary"], store)
         return result

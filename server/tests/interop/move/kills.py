@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from applications import GENTLE, GoClients
 from copying import put
-from deployment import Move, advises_waiting
+from deployment import Move
 from interop.etcd.workload import Client
 from launcher import TIMEOUT, Process, b64, equal, eventually, request
 
@@ -36,9 +36,6 @@ def interrupt(move, arguments, step, victim, check):
         check()
         victim.start()
     status = command.child.wait(TIMEOUT)
-    if advises_waiting(command.output()):
-        move.ready()
-        return interrupt(move, arguments, step, victim, check)
     assert is_reached or status == 0, command.output()
     return command if is_reached else None
 

@@ -48,6 +48,8 @@ def a_relay_must_lead_to_its_own_members(server, etcd):
         for changes, text in [
             ({"from": new[1].url, "to": old[1].url}, "it does not lead to this etcd"),
             ({"to": old[1].url}, "it does not lead to this quorate"),
+            ({"from": old[0].url}, "it leads to m0 of etcd"),
+            ({"to": new[0].url}, "it leads to m0 of quorate"),
             ({"to": absent}, absent),
         ]:
             move.restart_relay(1, changes)

@@ -1,12 +1,17 @@
 """The way back outlives `move run` and quorate, and the tools name a member that is down."""
 
+import contextlib
+import itertools
 import json
+import signal
 import socket
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
-from deployment import Move
-from interop.etcd.workload import ROOT_PASSWORD, Client
+from deployment import Move, leads
+from interop.etcd.workload import ALL, ROOT_PASSWORD, Client
 from launcher import TIMEOUT, b64, equal, eventually, new_directory, request, run
 
 # A client ends its session if a hold lasts for two thirds of this, and a hold may last for 3 s.
@@ -113,6 +118,47 @@ def a_forced_switch_leaves_a_dead_quorate(server, etcd):
         assert move.ready()["finished"]
 
 
+def force_past(move, primary, frozen, store):
+    """Returns the keys of the puts that were acknowledged meanwhile."""
+    keys = (b64(f"{store}/{frozen.name}/{n}") for n in itertools.count())
+    acknowledged, done = [next(keys)], threading.Event()
+    others = [it for it in zip(primary.members, move.public, strict=True) if it[0] is not frozen]
+
+    def write():
+        while not done.wait(0.1):
+            # A put that a frozen leader has received could commit once that member runs again.
+            for url in (url for member, url in others if leads(member)):
+                with contextlib.suppress(OSError):
+                    request("POST", f"{url}/v3/kv/put", {"key": (key := next(keys))}).ok()
+                    acknowledged.append(key)
+
+    frozen.call("kv/put", key=acknowledged[0])
+    frozen.child.send_signal(signal.SIGSTOP)
+    with ThreadPoolExecutor() as pool:
+        writer = pool.submit(write)
+        try:
+            # The switch begins before the others have noticed.
+            time.sleep(1)
+            result = move.switch(store, "--force")
+        finally:
+            done.set()
+            frozen.child.send_signal(signal.SIGCONT)
+        writer.result()
+    assert "may be lost" not in str(result), result
+    return acknowledged
+
+
+def a_forced_switch_past_a_frozen_member_loses_nothing(server, etcd):
+    with Move(server, etcd, 3) as move:
+        move.start()
+        for n in range(move.size):
+            for primary, store in (move.etcd, "quorate"), (move.quorate, "etcd"):
+                acknowledged = force_past(move, primary, primary.members[n], store)
+                stored = getattr(move, store).call("kv/range", **ALL)["kvs"]
+                equal(set(acknowledged) - {it["key"] for it in stored}, set())
+                move.ready()
+
+
 def expect_named(move, member, command, endpoints):
     """The command must fail, and name this member in a line that names no other."""
 
@@ -160,5 +206,6 @@ CASES = [
     the_way_back_outlasts_move_run_with_certificate_users,
     the_way_back_outlasts_move_run_with_passwords,
     a_forced_switch_leaves_a_dead_quorate,
+    a_forced_switch_past_a_frozen_member_loses_nothing,
     every_tool_names_a_killed_member,
 ]
