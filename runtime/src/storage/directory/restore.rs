@@ -15,6 +15,7 @@ use std::error::Error;
 use std::fs;
 use std::path::Path;
 
+use quorate_core::start::Permit;
 use quorate_core::store::backup::{EncodedRow, INDEX_MAX, RESTORED_AT, Record, RowBuilder};
 use quorate_core::wal::WalLimits;
 use quorate_core::{BootstrapRecord, DiskId};
@@ -76,7 +77,7 @@ pub fn restore(
     let ensure_empty = || -> Result<(), Box<dyn Error>> {
         match list_names(path)?
             .iter()
-            .find(|name| ![LOST_AND_FOUND, LOCK].contains(&name.as_str()))
+            .find(|name| ![LOST_AND_FOUND, LOCK, Permit::FILE].contains(&name.as_str()))
         {
             None => Ok(()),
             Some(name) => Err(format!(

@@ -34,9 +34,12 @@ fn a_restore_follows_the_configuration_and_overwrites_no_data() {
     folders.shell("rm -r */*.quorate");
     folders.ok("a", "cert update . --standby c");
     assert!(refusal(&folders, 'c').contains("is a standby"));
+    // A deployment to a new machine puts the permit there.
+    folders.shell("mkdir a/a.quorate; touch a/a.quorate/first-start");
     for name in ['a', 'b'] {
         assert!(folders.ok("a", &restore(name)).contains("each of a, b is"));
     }
     folders.start("ab", "");
     folders.expect_data("ab");
+    folders.shell("test ! -e a/a.quorate/first-start");
 }
