@@ -48,8 +48,9 @@ struct Member<'a> {
     status: MemberStatus,
 }
 
-/// Fails for each setting with which the copy would refuse a client that etcd serves.
-pub(super) async fn compare(stores: &Stores, has_relays: bool) -> Result<Findings> {
+/// Fails for each setting with which the copy would refuse a client that etcd serves. Clients that
+/// do not keep their URLs can get new TLS files too.
+pub(super) async fn compare(stores: &Stores, keeps_urls: bool) -> Result<Findings> {
     let (client, http) = (&stores.etcd.client, stores.activity(Side::Etcd));
     let limits = probes::probe(client, client.urls(), http).map_err(|it| stores.etcd.explain(&it));
     let (limits, etcd, copy) =
@@ -57,9 +58,8 @@ pub(super) async fn compare(stores: &Stores, has_relays: bool) -> Result<Finding
     let mut found = Findings::default();
     compare_limits(&limits, etcd.serves_json, &copy, &mut found);
     compare_quotas(stores, &limits, &mut found).await?;
-    // Without relays, the clients get new URLs, and can get new TLS files with them.
     for (message, fix) in tls_differences(stores, &etcd, &copy).await? {
-        match has_relays {
+        match keeps_urls {
             true => found.fail("tls", message, fix),
             false => found.warn("tls", message, &format!("{fix}, or adapt the clients")),
         }

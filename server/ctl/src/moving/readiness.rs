@@ -290,11 +290,19 @@ impl Readiness<'_> {
         started_members(store, &store.client).await
     }
 
+    /// The URLs that a store advertises.
+    async fn urls(&self, side: Side) -> Result<BTreeSet<String>> {
+        let members = self.members(side).await?.into_iter();
+        Ok(members.flat_map(|it| it.client_ur_ls).collect())
+    }
+
     /// What the clients would lose.
     async fn check_clients(&self) -> Result<Findings> {
         let (mut found, primary) = (Findings::default(), self.stores.get(self.primary()));
         if self.primary() == Side::Etcd {
-            found = parity::compare(self.stores, !self.relays.is_empty()).await?;
+            let (old, new) = tokio::try_join!(self.urls(Side::Etcd), self.urls(Side::Quorate))?;
+            let keeps_urls = !self.relays.is_empty() || !old.is_disjoint(&new);
+            found = parity::compare(self.stores, keeps_urls).await?;
             if let Err(error) = parity::ensure_protected(self.stores).await {
                 found.fail("access", error, "correct the flags of quorate");
             }
@@ -401,10 +409,9 @@ impl Readiness<'_> {
 
     /// The one-way route would leave the clients of a relay with the fenced etcd.
     async fn check_no_relay(&self) -> Result<Findings> {
-        let (mut found, members) = (Findings::default(), self.members(Side::Etcd).await?);
+        let (mut found, urls) = (Findings::default(), self.urls(Side::Etcd).await?);
         // The URLs of --from lead to etcd, which would only log the greeting as an error.
-        let urls = members.iter().flat_map(|it| &it.client_ur_ls);
-        let urls = urls.filter(|it| !self.stores.etcd.client.urls().contains(it));
+        let urls = (urls.iter()).filter(|it| !self.stores.etcd.client.urls().contains(it));
         let processes = join_all(urls.clone().map(|url| process_at(url))).await;
         for (url, _) in urls.zip(processes).filter(|(_, it)| it.is_some()) {
             let message = format!("{url} is a relay, which this process does not direct");

@@ -14,6 +14,7 @@ use tracing::{info, warn};
 use super::plan::Side;
 use super::relay::host_and_port;
 use super::relay::protocol::{Connection, GREETING, Key, Members, Report, Request, Route};
+use super::renewal::Renewal;
 use super::state::Directory;
 use crate::error::{Error, Result};
 
@@ -105,8 +106,7 @@ impl Relays {
         join_all(self.all.iter().map(|it| self.direct(it))).await;
     }
 
-    /// These requests also tell the relays that they need not renew etcd's leases.
-    pub(super) async fn keep_directing(&self) -> Infallible {
+    pub(super) async fn keep_directing(&self, renewal: &Renewal) -> Infallible {
         let loops = self.all.iter().map(async |relay| {
             let mut was_directed = None;
             loop {
@@ -116,6 +116,12 @@ impl Relays {
                         Ok(_) => info!(address = relay.address, "reached a relay"),
                         Err(error) => warn!(%error, "cannot direct a relay"),
                     }
+                }
+                if was_directed == Some(true) && !renewal.is_behind() {
+                    // The next round reports a failure.
+                    let _ = self
+                        .send::<Report>(relay, Request::Heartbeat, TIMEOUT)
+                        .await;
                 }
                 sleep(DIRECT_INTERVAL).await;
             }

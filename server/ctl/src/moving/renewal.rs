@@ -91,6 +91,17 @@ impl Renewal {
         }
     }
 
+    /// Whether leases should be renewed, but are not, as when etcd is out of reach.
+    pub(super) fn is_behind(&self) -> bool {
+        let is_overdue = |lease: &Lease| match lease.renewed_at {
+            Some(at) => at.elapsed() > lease.ttl / 3,
+            None => lease.added_at.elapsed() > ROUND_TIMEOUT / 2,
+        };
+        let schedule = self.schedule();
+        (schedule.as_ref())
+            .is_some_and(|it| it.listed_at.is_none() || it.leases.values().any(is_overdue))
+    }
+
     /// Runs `work` between two rounds, so that etcd's metrics show no stream of this process. If
     /// it is slow, the rounds go on beside it.
     pub(super) async fn between_rounds<T>(&self, work: impl Future<Output = T>) -> T {

@@ -103,7 +103,7 @@ impl Run {
             () = serve(&listener, switch, finish, &progress) => Ok(()),
             never = Box::pin(switch.keep_settling()) => match never {},
             never = Box::pin(copier.run()) => match never {},
-            never = relays.keep_directing() => match never {},
+            never = relays.keep_directing(renewal) => match never {},
             never = Box::pin(Progress::keep_measuring(stores, copier, &progress)) => match never {},
         };
         copier.save();

@@ -44,7 +44,7 @@ const CONTROL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The files that are kept for the control port, the renewals and the log.
 const OTHER_FILES: usize = 64;
 
-/// After this long without a request of `move run`, the relay renews etcd's leases in its place.
+/// After this long without a heartbeat of `move run`, the relay renews etcd's leases in its place.
 /// The shortest TTL is normally 2 s.
 const SILENCE_MAX: Duration = Duration::from_millis(500);
 
@@ -154,9 +154,12 @@ impl Control {
         loop {
             let request = timeout(CONTROL_IDLE_TIMEOUT, connection.read());
             let request = request.await.map_err(Error::new)??;
-            self.heard_at.set(Instant::now());
             match request {
                 Request::Report => connection.write(&self.report()).await?,
+                Request::Heartbeat => {
+                    self.heard_at.set(Instant::now());
+                    connection.write(&self.report()).await?;
+                }
                 Request::Direct {
                     process,
                     version,
@@ -217,7 +220,7 @@ impl Control {
             let is_needed = self.is_etcd_copy.get() && self.heard_at.get().elapsed() >= SILENCE_MAX;
             match (std::mem::replace(&mut is_renewing, is_needed), is_needed) {
                 (false, true) => {
-                    info!("`move run` is silent; renewing etcd's leases until it returns");
+                    info!("renewing etcd's leases until `move run` does so again");
                     renewal.start();
                 }
                 (true, false) => renewal.stop(),

@@ -43,6 +43,8 @@ pub(in crate::moving) enum Route {
 pub(in crate::moving) enum Request {
     /// The response is a [`Report`].
     Report,
+    /// Likewise. `move run` is looking after etcd's leases, so the relay need not.
+    Heartbeat,
     /// Likewise. This has an effect only if it names the last report, so a delayed one has none.
     Direct {
         process: u64,
