@@ -7,6 +7,7 @@ import time
 from applications import GoClients
 from deployment import Move, gauge
 from launcher import eventually
+from switching import timed_switch
 
 SWITCHES, ROUNDS = 10, 3
 
@@ -29,12 +30,12 @@ def measure_switches(move, connections):
         await_watches("etcd")
         for store in ["quorate", "etcd"] * (SWITCHES // 2):
             move.ready()
-            began = time.monotonic()
-            holds.append(move.switch(store)["heldSeconds"])
+            held, (began, _) = timed_switch(move, store)
+            holds.append(held)
             await_watches(store)
-            resumptions.append(time.monotonic() - began)
+            resumptions.append(time.time() - began)
         print(f"{connections} connections with quiet watches: held for {summary(holds)}")
-        print(f"from the start of the command until all have resumed: {summary(resumptions)}")
+        print(f"from the start of the hold until all have resumed: {summary(resumptions)}")
         clients.finish()
 
 
