@@ -12,7 +12,17 @@ from urllib.parse import urlsplit
 
 from deployment import Move, leads
 from interop.etcd.workload import ALL, ROOT_PASSWORD, Client
-from launcher import TIMEOUT, b64, equal, eventually, new_directory, request, run
+from launcher import (
+    TIMEOUT,
+    Process,
+    b64,
+    equal,
+    eventually,
+    free_port,
+    new_directory,
+    request,
+    run,
+)
 
 # A client ends its session if a hold lasts for two thirds of this, and a hold may last for 3 s.
 TTL = 5
@@ -24,16 +34,21 @@ def lock_keys(move, store):
 
 def outlast_move_run(move, meanwhile=lambda: None):
     move.start()
+    outlast(move, move.process, meanwhile)
+
+
+def outlast(move, process, meanwhile=lambda: None):
+    """Stops the process for five TTLs while quorate serves, and then switches back."""
     holder = move.background(move.endpoints, "lock", f"--ttl={TTL}", "lock")
     holder.expect("lock/")
     held = lock_keys(move, move)
     move.switch("quorate")
-    move.process.stop()
+    process.stop()
     move.etcdctl(move, "put", "a", "meanwhile")
     meanwhile()
     time.sleep(5 * TTL)
     equal(lock_keys(move, move.etcd), held)
-    move.process.start()
+    process.start()
     move.ready()
     move.switch("etcd")
     time.sleep(TTL + 1)
@@ -78,6 +93,18 @@ def the_way_back_outlasts_move_run_with_passwords(server, etcd):
         Client(move.etcd).enable_auth()
         move.credentials = [f"--user=root:{ROOT_PASSWORD}"]
         outlast_move_run(move)
+
+
+def the_way_back_outlasts_a_firewall_between_move_run_and_etcd(server, etcd):
+    with Move(server, etcd) as move:
+        move.restore()
+        address = f"127.0.0.1:{free_port()}"
+        flags = [f"--endpoints={move.etcd.endpoints}", f"--listen-addr={address}"]
+        link = move.enter_context(Process(server, "gateway", "start", *flags))
+        move.stores[0] = f"--from=http://{address}"
+        move.follow()
+        move.ready()
+        outlast(move, link)
 
 
 def a_forced_switch_leaves_a_dead_quorate(server, etcd):
@@ -205,6 +232,7 @@ CASES = [
     the_way_back_outlasts_move_run,
     the_way_back_outlasts_move_run_with_certificate_users,
     the_way_back_outlasts_move_run_with_passwords,
+    the_way_back_outlasts_a_firewall_between_move_run_and_etcd,
     a_forced_switch_leaves_a_dead_quorate,
     a_forced_switch_past_a_frozen_member_loses_nothing,
     every_tool_names_a_killed_member,
