@@ -89,6 +89,8 @@ def random_workloads_give_equal_events_in_both_directions(server, etcd):
             move.ready()
             move.switch(name)
             compare(move, start)
+        # After a restart of `move run`, the copy gets all users again.
+        move.ready()
         equal(Client(move.quorate).dump(), Client(move.etcd).dump())
 
 
