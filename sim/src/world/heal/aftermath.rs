@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use quorate_core::Index;
 use quorate_core::store::v3::{KeyRange, Op, Range, Request};
 use quorate_core::store::{Operation, Settings, Value};
 
@@ -31,6 +32,8 @@ const TIMEOUTS_MAX: u32 = 60;
 pub(super) struct Aftermath {
     victim: usize,
     absent: Option<usize>,
+    /// The end of the common log when a member was isolated. A leader appends more to its own.
+    isolated_at: Index,
     actions: VecDeque<Action>,
     since: Time,
     serial: u64,
@@ -152,6 +155,7 @@ impl Aftermath {
         is_possible.then(|| Self {
             victim,
             absent: None,
+            isolated_at: Index::default(),
             actions: actions.into(),
             since: cluster.ctx.now,
             serial: 0,
@@ -277,13 +281,13 @@ impl Aftermath {
             Action::Restart => cluster.restart(victim),
             Action::Isolate(node_index) => {
                 self.absent = Some(node_index);
+                self.isolated_at = cluster.nodes.replica(node_index).raft().last().index;
                 cluster.network_mut().block(node_index, Direction::Both);
             }
             Action::AwaitTrim => {
                 let raft = |it: usize| cluster.nodes.replica(it).raft();
-                let needed = self.absent.map(|it| raft(it).last().index);
                 let mut others = cluster.roster.voters().into_iter();
-                let is_trimmed = |it| Some(raft(it).log_start().index) > needed;
+                let is_trimmed = |it| raft(it).log_start().index > self.isolated_at;
                 return Ok(others.all(|it| Some(it) == self.absent || is_trimmed(it)));
             }
             Action::Reconnect => {
