@@ -250,4 +250,6 @@ family! {
         "followers get a hint that their leader's process has ended: soon, late or never",
     P15 FALSE_HINTS gap: 3 disturbs: true shown: ByItsEffects runs: 40
         "one follower, or every one, gets that hint although it may be false",
+    D19 SLOW_CHECKPOINT gap: 0 disturbs: true shown: ByItsEffects runs: 0
+        "in `calm`, a checkpoint takes seconds, but reports its progress",
 }

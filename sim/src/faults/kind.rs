@@ -88,6 +88,7 @@ pub enum Fault {
     P13,
     P14,
     P15,
+    D19,
 }
 
 /// The number of [`Fault`] variants.

@@ -117,7 +117,8 @@ impl Mix {
             | Profile::Whole
             | Profile::Rot
             | Profile::SyncError
-            | Profile::Beyond => {}
+            | Profile::Beyond
+            | Profile::Calm => {}
         }
         Self {
             weights,

@@ -5,6 +5,7 @@
 //! which knows only v2. Their write transactions read past revisions only if the run reaches no
 //! history limit, because the model cannot predict whether such a limit fails the transaction.
 
+pub(crate) mod calm;
 pub(crate) mod mix;
 mod profiles;
 
@@ -68,11 +69,13 @@ pub enum Profile {
     SyncError,
     /// More corruption than intact copies. The cluster may stop, but must not return wrong data.
     Beyond,
+    /// Only trouble that no client should notice, so no call may fail or wait long.
+    Calm,
 }
 
 impl Profile {
     /// Every variant.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Swarm,
         Self::Figure8,
         Self::TtlStorm,
@@ -89,6 +92,7 @@ impl Profile {
         Self::Rot,
         Self::SyncError,
         Self::Beyond,
+        Self::Calm,
     ];
 
     const fn name(self) -> &'static str {
@@ -109,6 +113,7 @@ impl Profile {
             Self::Rot => "rot",
             Self::SyncError => "sync-error",
             Self::Beyond => "beyond",
+            Self::Calm => "calm",
         }
     }
 }
@@ -256,12 +261,17 @@ pub struct Options {
 impl Options {
     /// The parameters of `run`.
     #[must_use]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the others keep their position"
+    )]
     pub fn new(run: Run) -> Self {
         let seed = Seed::new(run.seed);
-        let stream = if run.has_churn {
-            Profile::ALL.len()
-        } else {
-            run.profile as usize
+        // Saved plans depend on these numbers.
+        let stream = match run.profile {
+            _ if run.has_churn => 16,
+            Profile::Calm => 17,
+            other => other as usize,
         };
         // One stream per `topic`, so that a new parameter does not change the others of a seed.
         let draw = |topic| seed.draw(Purpose::Options, stream as u64, topic);
@@ -312,6 +322,9 @@ impl Options {
                 options.intensities.set(kind.fault, draw.between(10, 100));
             }
         }
+        if options.is_calm() {
+            options.make_calm(&mut draw(11));
+        }
         // The faults of files come together, since they suspend some checks of the other runs.
         if options.intensities.of(Fault::SMALL_VOLUME) == 0 {
             options.intensities.set(Fault::FAILING_FILES, 0);
@@ -336,6 +349,15 @@ impl Options {
 
     pub(crate) fn has_churn(&self) -> bool {
         self.run.has_churn
+    }
+
+    pub(crate) fn is_calm(&self) -> bool {
+        self.run.profile == Profile::Calm
+    }
+
+    /// Whether a client does nothing but keep a lease alive.
+    pub(crate) fn holds_lease(&self, client: usize) -> bool {
+        self.is_calm() && self.uses_v3(client) && client < 4
     }
 
     /// Whether a client uses the v3 API. The extra client that probes the cluster never does.

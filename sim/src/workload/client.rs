@@ -238,7 +238,9 @@ impl Client {
             .percent(intensities.scale(Fault::LARGE_REQUEST, 20))
             .then(|| variation.index(4_000));
         let tag = format!("{client}.{number}");
-        let request = if options.uses_v3(self.number) {
+        let request = if options.holds_lease(self.number) {
+            self.v3.hold_lease(tag)
+        } else if options.uses_v3(self.number) {
             let mut generator = v3::Generator {
                 paths,
                 memory: &mut self.v3,
@@ -312,8 +314,8 @@ impl Client {
             let to = self.memory.revision.plus(draw.below(30));
             Arc::make_mut(command).operation = Operation::advance_index(to);
         }
-        // This run must not reach a history limit, so a request may not change the settings.
-        if options.keeps_history()
+        // These runs must not reach a limit, so a request may not change the settings.
+        if (options.keeps_history() || options.is_calm())
             && let PlannedRequest::Write(command) = request
             && let Operation::Configure(settings) = &mut Arc::make_mut(command).operation
         {

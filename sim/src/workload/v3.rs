@@ -15,6 +15,7 @@ use super::{PlannedRequest, choose, contended_key};
 use crate::check::model::V3Response;
 use crate::check::v3::request::Access;
 use crate::make;
+use crate::options::calm;
 use crate::rng::Draw;
 
 /// Keys that are not paths. Those with a leading zero resemble the store's internal rows.
@@ -73,6 +74,20 @@ impl Memory {
             };
             self.next_page = Some(page);
         }
+    }
+
+    /// The next request of a client that only keeps a lease alive.
+    pub(super) fn hold_lease(&self, tag: String) -> PlannedRequest {
+        let (id, ttl) = (0, calm::HELD_TTL);
+        let call = match self.lease {
+            Some(id) => Call::from(Request::KeepAlive(id)),
+            // The checker finds a grant in the log by its user.
+            None => Call {
+                user: Some(tag),
+                request: Request::Grant { id, ttl },
+            },
+        };
+        PlannedRequest::Write(Arc::new(make::command(Operation::V3(Box::new(call)))))
     }
 
     fn learn_keys(&mut self, result: &OpResult) {

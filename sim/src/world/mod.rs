@@ -42,7 +42,7 @@ use crate::faults::catalog::INDEPENDENT;
 use crate::faults::kind::{Fault, profile_kinds};
 use crate::faults::schedule::{FaultSchedule, Place};
 use crate::make;
-use crate::options::{Options, Profile};
+use crate::options::{Options, Profile, calm};
 use crate::plan::{End, Plan, PlannedFault, Script, occasions};
 use crate::rng::{Purpose, Seed};
 use crate::trace::event::Event;
@@ -301,6 +301,7 @@ impl Simulation {
                 node_index,
             } => return self.inject_independent(fault, count, node_index),
             Scheduled::Evaluate(deferred) => return self.evaluate(*deferred),
+            Scheduled::CheckpointProgress(report) => return self.report_progress(report),
             Scheduled::Hint(hint) => return self.deliver_hint(hint),
             Scheduled::ScenarioStep => {
                 return self.step_heal(Heal::continue_scenario).unwrap_or(Ok(()));
@@ -352,8 +353,10 @@ impl Simulation {
     }
 
     fn schedule_random_run(&mut self) {
+        let is_calm = self.ctx.options.is_calm();
+        let start = Time(0) + calm::WARM_UP * u32::from(is_calm);
         for client in 0..self.ctx.options.clients {
-            self.ctx.queue.push(Time(0), Event::next_operation(client));
+            self.ctx.queue.push(start, Event::next_operation(client));
         }
         for kind in profile_kinds() {
             if kind.gap > 0 && self.ctx.faults.is_enabled(kind.fault) {

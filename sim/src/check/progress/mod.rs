@@ -6,3 +6,4 @@ pub(super) mod late_rounds;
 pub mod leadership;
 pub mod liveness;
 pub mod read_rounds;
+pub(crate) mod service;

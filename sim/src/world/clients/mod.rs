@@ -10,6 +10,7 @@ use quorate_core::WatchId;
 use quorate_core::store::Path;
 
 use crate::check::blackbox::{self, Clocks, History, PartitionCounts};
+use crate::check::progress::service::Service;
 use crate::check::{Checks, Verdict};
 use crate::env::clock::coarsest_resolution;
 use crate::faults::kind::{Fault, Intensities};
@@ -87,6 +88,7 @@ impl DerefMut for Clients {
 pub(crate) struct Observations {
     pub(in crate::world) history: History,
     pub(crate) tally: PartitionCounts,
+    pub(in crate::world) service: Service,
 }
 
 impl Observations {
@@ -95,6 +97,7 @@ impl Observations {
             // This history is for the black-box checker of v2, which knows no v3 writes.
             history: History::new(checks_enabled && !options.run.has_v3, &options.settings),
             tally: PartitionCounts::default(),
+            service: Service::default(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Delivers client requests and responses, with timeouts and retries.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use crate::env::clock::nanos;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::marks::Mark;
+use crate::options::calm;
 use crate::plan::PlannedOperation;
 use crate::rng::{Draw, Purpose};
 use crate::trace;
@@ -174,6 +176,7 @@ impl Simulation {
         self.observations
             .history
             .on_invoke(self.ctx.now, operation, pending.request());
+        (self.observations.service).on_send(self.ctx.now + after, client);
         // Attempt n uses draw 2n for its way to the node, and 2n + 1 for the way back.
         let mut draw = self.link_draw(operation, 2 * attempt);
         let latency = Duration::from_micros(draw.between(50, 1_000));
@@ -343,12 +346,13 @@ impl Simulation {
     /// Clients repeat a refused write, so a quota on retries or probes could stall them for good.
     fn set_quota(&mut self, write: &Attempt) {
         let node_index = write.node_index();
-        let Some(choices) = MemberPolicy::of(self.ctx.seed, node_index) else {
+        let Some(choices) = MemberPolicy::of(&self.ctx, node_index) else {
             return;
         };
         let applies = write.id().number == 1
             && write.client < self.ctx.options.clients
-            && self.ctx.is_fault_phase();
+            && self.ctx.is_fault_phase()
+            && !self.ctx.options.is_calm();
         let mut policy = self.nodes.replica(node_index).policy().clone();
         policy.quota_bytes = applies.then(|| choices.quota_bytes());
         self.feed_input(node_index, Input::SetPolicy(policy));
@@ -528,6 +532,11 @@ impl Simulation {
                 .on_abandoned_response(operation, node_index, invocation, result);
         }
         self.recorder().record_response(attempt.id(), result);
+        if let Err(error) = result
+            && !matches!(error, RequestError::Store { .. })
+        {
+            self.check_service(client, node_index, error)?;
+        }
         self.observations
             .history
             .on_response(self.ctx.now, operation, result);
@@ -589,6 +598,7 @@ impl Simulation {
                 .schedule(delay, Event::request_timeout(client, operation, number));
             return Ok(());
         }
+        self.check_service(client, node_index, &failure)?;
         let mut draw = self.link_draw(operation, streams::AFTER_FAILURE | number);
         self.recorder().record_failure(id, failure);
         let site = self.ctx.faults.site(Place::Request(operation), number);
@@ -598,6 +608,22 @@ impl Simulation {
             self.schedule_cancellations(node_index, open);
         }
         Ok(())
+    }
+
+    /// In `calm`, a failed attempt needs a cause. The heal phase has faults of its own.
+    fn check_service(&self, client: usize, node_index: usize, failure: &dyn fmt::Debug) -> Verdict {
+        if !self.judges_service(client) {
+            return Ok(());
+        }
+        (self.observations.service).check_failure(client, node_index, failure)
+    }
+
+    pub(super) fn judges_service(&self, client: usize) -> bool {
+        let options = &self.ctx.options;
+        options.is_calm()
+            && client < options.clients
+            && self.ctx.is_fault_phase()
+            && self.checks.is_enabled()
     }
 
     fn schedule_cancellations(&mut self, node_index: usize, requests: Vec<RequestId>) {
@@ -659,7 +685,9 @@ impl Simulation {
         let begun = self.clients[client].begun;
         let mut draw = self.link_draw(client as u64, streams::THINK_TIME | begun);
         let mean = nanos(self.ctx.options.think);
-        let think = if draw.percent(self.ctx.options.mix.bursts) {
+        let think = if self.ctx.options.holds_lease(client) {
+            nanos(calm::RENEWAL_PAUSE)
+        } else if draw.percent(self.ctx.options.mix.bursts) {
             draw.below(BURST_THINK_NANOS_MAX)
         } else {
             draw.skewed(mean)

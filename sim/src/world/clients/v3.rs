@@ -12,6 +12,7 @@ use quorate_core::{EndReason, RequestId, V2Index, WatchId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::check::model::V3Response;
+use crate::check::progress::service;
 use crate::check::v3::request::Access;
 use crate::check::{Verdict, Violation, failover_of};
 use crate::marks::Mark;
@@ -108,6 +109,9 @@ impl Simulation {
         if !(is_lost && response.1.is_err()) {
             self.checks
                 .check_v3_response(node_index, call, header, &response)?;
+        }
+        if self.judges_service(client) && self.ctx.options.holds_lease(client) {
+            service::check_renewal(node_index, &call.request, &response)?;
         }
         self.clients[client].v3.learn(&call.request, &response);
         Ok(response)

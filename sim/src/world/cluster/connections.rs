@@ -141,7 +141,7 @@ impl Transport<'_> {
         {
             return Ok(true);
         }
-        let policy = MemberPolicy::of(self.ctx.seed, to);
+        let policy = MemberPolicy::of(self.ctx, to);
         let round_trip = policy.map(|it| it.round_trip(self.network, from));
         let replica = &mut self.nodes[to].running_mut().replica;
         let connected = Input::PeerConnected {

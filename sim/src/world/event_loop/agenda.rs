@@ -6,6 +6,7 @@ use crate::trace::event::Event;
 use crate::world::event_loop::queue::{Queue, Ranked};
 use crate::world::injection::hints::Hint;
 use crate::world::member::deferred::{Backup, DeferredReply};
+use crate::world::member::slow_checkpoint::ProgressReport;
 use crate::world::session::SessionEvent;
 use crate::world::storage::StorageEvent;
 
@@ -20,6 +21,7 @@ pub(crate) enum Scheduled {
     Evaluate(Box<DeferredReply>),
     Restore(Box<Backup>),
     Hint(Hint),
+    CheckpointProgress(ProgressReport),
     /// A step of the heal phase's scenario, between two ticks.
     ScenarioStep,
     Session(SessionEvent),
@@ -42,6 +44,7 @@ impl Ranked for Scheduled {
             Self::Restore(_) => (130, 0),
             Self::Hint(_) => (131, 0),
             Self::ScenarioStep => (132, 0),
+            Self::CheckpointProgress(_) => (133, 0),
             Self::Session(_) => (140, 0),
             Self::Storage(_) => (141, 0),
         }

@@ -14,6 +14,7 @@ pub(in crate::world) const CRASH_IN_SNAPSHOT_WRITE: u64 = 1 << 41;
 pub(in crate::world) const CRASH_IN_REPAIR: u64 = 1 << 42;
 pub(in crate::world) const KILL_DOWNTIME: u64 = 1 << 43;
 pub(in crate::world) const HINT: u64 = 1 << 44;
+pub(in crate::world) const SLOW_CHECKPOINT: u64 = 1 << 45;
 
 // With `Purpose::DiskLatency`.
 pub(in crate::world) const SYNC_ERROR: u64 = 1 << 32;

@@ -109,6 +109,7 @@ impl Simulation {
                     None => {}
                 }
             }
+            Fault::SHUTDOWN if self.ctx.options.is_calm() && !self.can_spare_a_member() => {}
             Fault::SHUTDOWN => {
                 injection.record(&mut self.ctx, node_index);
                 return self.shut_down(node_index);
@@ -144,6 +145,18 @@ impl Simulation {
             _ => self.injector().cut_links(injection),
         }
         Ok(())
+    }
+
+    /// Whether an operator would go on with a rolling restart.
+    fn can_spare_a_member(&self) -> bool {
+        let is_healthy = |node_index: usize| {
+            let process = self.nodes[node_index].process().filter(|it| !it.stopping);
+            let staleness = self.nodes.staleness(self.ctx.now, node_index);
+            process.is_some_and(|it| it.replica.impairment().is_none())
+                && staleness.is_some_and(|it| it < self.ctx.options.config.election_timeout)
+                && !self.nodes.replica(node_index).raft().is_installing()
+        };
+        self.nodes.len() > 2 && (0..self.nodes.len()).all(is_healthy)
     }
 
     fn crash_node(&mut self, mut injection: Injection) {

@@ -57,7 +57,7 @@ impl Hosts {
     }
 
     pub(in crate::world) fn start(&mut self, ctx: &Context, nodes: &Nodes, node_index: usize) {
-        let policy = MemberPolicy::of(ctx.seed, node_index);
+        let policy = MemberPolicy::of(ctx, node_index);
         self.all[node_index] = Some(Host {
             connections: Connections::new(&ctx.bootstrap, nodes, node_index),
             quota_alarm: CheckedAlarm::new(node_index, policy.map(MemberPolicy::quota_bytes)),

@@ -140,6 +140,7 @@ impl Simulation {
         self.coverage.on_start(node_index, &replica);
         self.nodes[node_index].start(Process::new(replica));
         self.roster.machines[node_index].has_led = false;
+        (self.observations.service).on_start(self.ctx.now, node_index);
         self.hosts.start(&self.ctx, &self.nodes, node_index);
         self.transport().connect(node_index)?;
         self.ctx.log(&[node_index], || {
@@ -197,6 +198,7 @@ impl Simulation {
         self.ctx
             .log(&[node_index], || format!("n{node_index} crashes"));
         self.checks.on_stop(self.ctx.now, node_index);
+        self.observations.service.on_stop(node_index);
         self.tasks().drop_tasks(node_index);
         self.operator.pending.retain(|&(at, _), _| at != node_index);
         let had_unsynced_acks = self.coverage.before_crash(
@@ -400,7 +402,7 @@ impl Simulation {
     }
 
     pub(in crate::world) fn policy(&mut self, node_index: usize) -> Policy {
-        let policy = MemberPolicy::of(self.ctx.seed, node_index);
+        let policy = MemberPolicy::of(&self.ctx, node_index);
         policy.map_or_else(Policy::default, |it| it.initial(&mut self.ctx))
     }
 
@@ -435,6 +437,7 @@ impl Simulation {
             return Ok(());
         };
         process.stopping = true;
+        self.observations.service.on_stop(node_index);
         let delay = self.ctx.timeout_max() * 4;
         self.ctx
             .schedule(delay, Event::shutdown_timeout(node_index, incarnation));

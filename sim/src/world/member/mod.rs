@@ -9,4 +9,5 @@ pub(crate) mod node;
 pub(super) mod nodes;
 pub(super) mod policy;
 pub(super) mod quota_alarm;
+pub(super) mod slow_checkpoint;
 pub(super) mod upgrade;

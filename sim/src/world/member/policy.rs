@@ -11,6 +11,7 @@ use quorate_core::{AutoCompaction, Config, Policy, Thresholds};
 
 use crate::env::network::Network;
 use crate::faults::kind::Fault;
+use crate::options::calm;
 use crate::rng::{Draw, Purpose, Seed};
 use crate::world::event_loop::context::Context;
 
@@ -30,8 +31,10 @@ pub(in crate::world) struct MemberPolicy {
 }
 
 impl MemberPolicy {
-    pub(in crate::world) fn of(seed: Seed, node_index: usize) -> Option<Self> {
-        let is_enabled = seed.draw(Purpose::Options, STREAM, 0).percent(90);
+    pub(in crate::world) fn of(ctx: &Context, node_index: usize) -> Option<Self> {
+        let seed = ctx.seed;
+        let is_enabled =
+            ctx.options.is_calm() || seed.draw(Purpose::Options, STREAM, 0).percent(90);
         is_enabled.then_some(Self { seed, node_index })
     }
 
@@ -56,13 +59,16 @@ impl MemberPolicy {
             ctx.faults.counters.count(Fault::PRIORITIES);
             policy.leader_priority = *self.draw(PRIORITY).pick(&[0, 1, 1, 2, u16::MAX]);
         }
+        if ctx.options.is_calm() && ctx.is_fault_phase() {
+            policy.checkpoint_backlog_max = Some(calm::BACKLOG_BYTES);
+        }
         let intensity = ctx.options.intensities.of(Fault::LOW_THRESHOLDS);
         if intensity > 0 {
             ctx.faults.counters.count(Fault::LOW_THRESHOLDS);
             let percent = 50 + intensity / 3;
             let mut lowering = Lowering { draw, percent };
             lower_sizes(&mut policy.thresholds, &mut lowering);
-            if ctx.is_fault_phase() {
+            if ctx.is_fault_phase() && !ctx.options.is_calm() {
                 lower_limits(&mut policy, &ctx.options.config, &mut lowering);
             }
         }

@@ -163,6 +163,7 @@ impl Simulation {
             .push(mail);
         self.nodes[node_index].running_mut().checkpoint = Some(Checkpointing { changes });
         let latency = self.nodes.sync_latency(&mut self.ctx, node_index) * 4
+            + self.slow_down_checkpoint(node_index)
             + self
                 .storages
                 .hang_left(self.ctx.now, node_index, &CHECKPOINT_FILES);
