@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use quorate_client::v3::Client;
+use quorate_health::findings::Member;
 use quorate_proto as pb;
 use quorate_util::endpoint::uses_tls;
 
-use crate::client::Member;
 use crate::error::Result;
 use crate::options::Options;
 

@@ -161,8 +161,8 @@ impl Readiness<'_> {
     fn advise_on_outage(&self, side: Side) -> &'static str {
         match (side == self.primary(), self.relays.is_empty(), side) {
             (true, false, _) => {
-                "start it. To leave it instead, pass --force to `move switch`: the writes that were \
-                 not copied yet are lost, and all clients need a restart"
+                "start it. To leave it instead, pass --force to `move switch`: the writes that \
+                 were not copied yet are lost, and all clients need a restart"
             }
             (true, true, Side::Etcd) => {
                 "start it. If it is lost, `move finish --force` makes quorate serve, without the \

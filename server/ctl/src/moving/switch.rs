@@ -191,7 +191,7 @@ impl<'a> Switch<'a> {
             Phase::Fenced => found.warn(
                 "move",
                 "both stores are read-only, and any user of etcd 3.4 or 3.5 can take its root role",
-                "stop every member of etcd now, and run `move finish`. `move switch etcd` goes back",
+                "stop all members of etcd now, and run `move finish`. `move switch etcd` goes back",
             ),
             Phase::Disarmed => found.fail(
                 "move",

@@ -1,5 +1,5 @@
-//! Slow checkpoints (D19). Storage writes a checkpoint in one step, so this reports the progress that
-//! its worker would have made until then.
+//! Slow checkpoints (D19). Storage writes a checkpoint in one step, so this reports the progress
+//! that its worker would have made until then.
 
 use std::time::Duration;
 
