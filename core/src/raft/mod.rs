@@ -223,7 +223,7 @@ pub struct Raft {
     throttled_since: Option<Instant>,
     /// Since when it has been either throttled, or paced for a checkpoint.
     slowed_since: Option<Instant>,
-    write_slots: pacing::WriteSlots,
+    pacer: pacing::Pacer,
     priority_backoff: backoff::Backoff,
     slow_backoff: backoff::Backoff,
     unreadable_backoff: backoff::Backoff,

@@ -132,7 +132,7 @@ impl Raft {
             slow_backoff: Backoff::new(Reason::Slow, config.election_timeout),
             unreadable_backoff: Backoff::new(Reason::UnreadableSnapshot, config.election_timeout),
             unreadable: Default::default(),
-            write_slots: Default::default(),
+            pacer: Default::default(),
             applied: opening.applied,
             held: opening.held.filter(|&held| held > persisted),
             missing: LogId::ZERO,

@@ -1,30 +1,86 @@
 //! Spaces out writes, so that they keep to the rate that a slow checkpoint or a peer that catches
 //! up (`catch_up`) allows.
 //!
-//! A leader gives each write of new data a time *slot*. A follower spaces out its WAL writes, which
-//! slows its leader down only if that needs it for a quorum.
+//! A leader gives each write of new data a *slot* in a queue, which drains at that rate. A slot is
+//! a position in bytes and not a time, so that a better estimate of the rate also helps the writes
+//! that already wait. A follower spaces out its WAL writes, which slows its leader down only if
+//! that needs it for a quorum.
 
 use alloc::collections::BTreeMap;
 
 use crate::ids::{Index, NodeId};
 use crate::raft::timers::Timer;
 use crate::raft::{Payload, Raft};
-use crate::store::Command;
 use crate::time::{Duration, Instant};
 
-/// A slot may be up to this much later for a checkpoint than for a peer, because writes stop
-/// altogether if they outrun a checkpoint.
-const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(2);
+/// A write may wait up to this much longer for a checkpoint than for a peer, because writes stop
+/// altogether if they outrun a checkpoint. The server's timeout is a second longer still.
+const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(4);
 
-/// The most forwarded writes whose slots are remembered. A forgotten one gets a later slot.
-const RESERVED_MAX: usize = 1 << 16;
+/// The most slots that are remembered. A write without one gets a later slot at each attempt.
+const SLOTS_MAX: usize = 1 << 16;
+
+/// Writes fall into classes whose sizes differ by a factor of four, up to 4 MiB.
+const SIZE_CLASSES: usize = 12;
+
+/// Positions count billionths of a byte, so that a rate in bytes per second times nanoseconds is
+/// exact.
+type Position = u128;
+const BYTE: Position = 1_000_000_000;
+
+/// The member that a write's client uses, and that member's number for the write.
+type Origin = (NodeId, u64);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct WriteSlots {
-    next: Instant,
-    /// The slots of forwarded writes, by sender and ticket. Such a write is refused until its slot
-    /// has come, and its sender retries.
-    reserved: BTreeMap<(NodeId, u64), Instant>,
+pub(super) struct Pacer {
+    /// The position through which the queue has drained, and when that was computed.
+    drained: Position,
+    drained_at: Instant,
+    /// The end of the queue for each size class. A write lengthens it for its own class and the
+    /// larger ones, so a small write does not wait behind other clients' large values.
+    ends: [Position; SIZE_CLASSES],
+    slots: BTreeMap<Origin, Slot>,
+    next_cleanup: Instant,
+    /// When a follower's next WAL write is due.
+    next_log_write: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    position: Position,
+    /// When the write passes, even if the queue has not drained that far.
+    latest: Instant,
+}
+
+impl Pacer {
+    fn drain(&mut self, now: Instant, rate: u64) {
+        let elapsed = now.since(core::mem::replace(&mut self.drained_at, now));
+        self.drained += elapsed.as_nanos() * Position::from(rate);
+    }
+
+    fn take_slot(&mut self, bytes: usize, latest: Instant) -> Slot {
+        let class = (bytes.max(1).ilog2() as usize / 2).min(SIZE_CLASSES - 1);
+        let position = self.ends[class].max(self.drained);
+        for end in &mut self.ends[class..] {
+            *end = self.drained.max(*end) + bytes as Position * BYTE;
+        }
+        Slot { position, latest }
+    }
+
+    /// A slot outlives its use, so that a write which is then refused for another reason keeps it.
+    /// This drops those whose writes have passed or were canceled, once in each `interval`.
+    fn drop_old_slots(&mut self, now: Instant, interval: Duration) {
+        if now >= self.next_cleanup {
+            self.slots.retain(|_, slot| now < slot.latest + interval);
+            self.next_cleanup = now + interval;
+        }
+    }
+
+    /// Lets all waiting writes pass.
+    fn clear(&mut self) {
+        self.drained = self.drained.max(self.ends[SIZE_CLASSES - 1]);
+        self.slots.clear();
+    }
 }
 
 impl Raft {
@@ -33,71 +89,61 @@ impl Raft {
         let before = core::mem::replace(&mut self.checkpoint_rate, rate);
         let has_ended = before.is_some() && rate.is_none() && self.catch_up_rate(now).is_none();
         if has_ended {
-            self.write_slots.next = now;
+            self.pacer.clear();
+            self.pacer.next_log_write = now;
         }
         has_ended && self.is_leader()
     }
 
-    /// Returns when a write of this member's own client is to be proposed, unless that is now.
-    pub(crate) fn delay_write(&mut self, now: Instant, command: &Command) -> Option<Instant> {
-        let spacing = self.write_spacing(now, command)?;
-        let mut wait = self.take_write_slot(now, spacing).since(now);
-        if self.checkpoint_rate.is_some() {
-            // Writes arrive in batches, which need no delay while their mean rate is low enough.
-            wait = wait.saturating_sub(self.config.heartbeat_interval);
-        }
-        (!wait.is_zero()).then(|| now + wait)
-    }
-
-    /// Whether a forwarded write may be proposed now. Its sender retries after a refusal.
-    pub(super) fn admit_forwarded(
+    /// Returns when to try a write again, unless it may be proposed now.
+    pub(crate) fn delay_write(
         &mut self,
         now: Instant,
-        origin: (NodeId, u64),
+        origin: Origin,
         payload: &Payload,
-    ) -> bool {
+    ) -> Option<Instant> {
         let Payload::Command(command) = payload else {
-            return true;
+            return None;
         };
-        let Some(spacing) = self.write_spacing(now, command) else {
-            self.write_slots.reserved.clear();
-            return true;
+        let own_rate = self.checkpoint_rate.filter(|_| self.is_leader());
+        let peer_rate = self.catch_up_rate(now);
+        let Some(rate) = own_rate.into_iter().chain(peer_rate).min() else {
+            self.pacer.clear();
+            return None;
         };
         if !payload.is_refused_when_full() {
-            return true;
+            return None;
         }
-        let reserved = self.write_slots.reserved.remove(&origin);
-        let due = reserved.unwrap_or_else(|| self.take_write_slot(now, spacing));
-        // The sender's next attempt would come a heartbeat interval later, after the slot.
-        let is_admitted = due <= now + self.config.heartbeat_interval;
-        if !is_admitted && self.write_slots.reserved.len() < RESERVED_MAX {
-            self.write_slots.reserved.insert(origin, due);
-        }
-        is_admitted
-    }
-
-    /// Returns the next slot. The latest one is well within the timeout of a request, so each
-    /// client keeps writing at least that often.
-    fn take_write_slot(&mut self, now: Instant, spacing: Duration) -> Instant {
+        // The longest wait is within the timeout of a request, so each client keeps writing.
         let mut wait_max = 2 * self.config.election_timeout;
-        if self.checkpoint_rate.is_some() && self.catch_up_rate(now).is_none() {
-            wait_max += CHECKPOINT_EXTRA_WAIT.min(wait_max);
+        if peer_rate.is_none() {
+            wait_max += CHECKPOINT_EXTRA_WAIT.min(2 * wait_max);
         }
-        let due = self.write_slots.next.clamp(now, now + wait_max);
-        self.write_slots.next = due + spacing;
-        due
-    }
-
-    /// The time that must pass after `command`, or `None` if writes need not slow down.
-    fn write_spacing(&self, now: Instant, command: &Command) -> Option<Duration> {
-        let own_rate = self.checkpoint_rate.filter(|_| self.is_leader());
-        let rate = own_rate.into_iter().chain(self.catch_up_rate(now)).min()?;
-        Some(time_for(command.weight(), rate))
+        let (pacer, interval) = (&mut self.pacer, self.config.heartbeat_interval);
+        pacer.drain(now, rate);
+        pacer.drop_old_slots(now, self.config.election_timeout);
+        let known = pacer.slots.get(&origin).copied();
+        let slot = known.unwrap_or_else(|| pacer.take_slot(command.weight(), now + wait_max));
+        if now >= slot.latest {
+            // Otherwise the queue would grow for as long as the clients outrun the rate.
+            pacer.drained = pacer.drained.max(slot.position);
+        }
+        let nanos = slot.position.saturating_sub(pacer.drained) / Position::from(rate.max(1));
+        let wait = Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX));
+        // Writes arrive in batches, which need no delay while their mean rate is low enough. And
+        // the next attempt of a forwarded write would come a heartbeat interval later.
+        if wait <= interval {
+            return None;
+        }
+        if pacer.slots.len() < SLOTS_MAX {
+            pacer.slots.insert(origin, slot);
+        }
+        Some(now + (wait - interval).clamp(interval / 16, interval))
     }
 
     /// The last entry that a follower may write now, to keep to `rate`.
     pub(super) fn last_paced(&mut self, now: Instant, persisted: Index, rate: u64) -> Index {
-        let (interval, next) = (self.config.heartbeat_interval, self.write_slots.next);
+        let (interval, next) = (self.config.heartbeat_interval, self.pacer.next_log_write);
         if let Some(wait) = next
             .since(now)
             .checked_sub(interval)
@@ -113,7 +159,7 @@ impl Raft {
         let batch = self.log.slice(persisted, self.log.last().index, limits);
         let through = batch.last().map_or(persisted, |it| it.id.index);
         let spacing = time_for(self.log.weight(persisted, through), rate);
-        self.write_slots.next = next.max(now) + spacing.min(self.config.election_timeout);
+        self.pacer.next_log_write = next.max(now) + spacing.min(self.config.election_timeout);
         through
     }
 }

@@ -190,8 +190,8 @@ impl Raft {
         let mut tickets = Vec::new();
         for Forwarded { ticket, command } in requests {
             let payload = Payload::Command(command);
-            let is_admitted = self.admit_forwarded(now, (from, ticket), &payload);
-            if !is_admitted || self.propose(now, payload).is_err() {
+            let is_delayed = self.delay_write(now, (from, ticket), &payload).is_some();
+            if is_delayed || self.propose(now, payload).is_err() {
                 tickets.push(ticket);
             }
         }

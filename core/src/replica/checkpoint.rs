@@ -18,9 +18,11 @@ const COUNTED_FAILURES_MAX: u32 = 6;
 /// The most that the backlog may reach while writes are paced, if its `limit` is otherwise this.
 ///
 /// A member cannot tell a burst from a lasting load. Pacing within the limit would make bursts miss
-/// deadlines that they can meet, so it begins at the limit, and has further room of its own.
+/// deadlines that they can meet, so it begins at the limit, and has further room of its own. The
+/// burst becomes one checkpoint, which frees nothing until it ends. Writes can keep up with the
+/// disk meanwhile only if that room is as large again.
 const fn paced_limit(limit: usize) -> usize {
-    limit.saturating_add(limit / 2)
+    limit.saturating_mul(2)
 }
 
 /// Decides when to checkpoint. At most one checkpoint is in flight. The next is due when enough
@@ -198,15 +200,18 @@ impl Schedule {
         let estimate = progress.estimate(now, self.election_timeout, self.last_tail)?;
         self.is_saturated = estimate.is_slow && estimate.reaches(self.bytes, self.bytes_max());
         let (backlog, backlog_max) = (self.backlog(), paced_limit(limit));
-        if backlog <= limit {
+        // Once writes have been paced, the load is known to last while checkpoints stay large. A
+        // pause in the pacing would admit a burst, which later writes and followers must make up.
+        let is_lasting = self.paced_backlog > limit / 2;
+        if backlog <= limit && !is_lasting {
             return None;
         }
         let room = backlog_max.checked_sub(backlog)?;
         (self.paced_backlog, self.is_saturated) = (backlog, true);
         // These bytes make up the next checkpoint, beside which writes need room too. A follower
         // takes more, so that it keeps up with a leader whose checkpoints are about as slow.
-        let next_max = backlog_max / 4 * if is_leader { 2 } else { 3 };
-        let share = next_max.saturating_sub(self.bytes).clamp(room / 4, room);
+        let next_max = backlog_max / 8 * if is_leader { 3 } else { 4 };
+        let share = next_max.saturating_sub(self.bytes).clamp(room / 3, room);
         Some(estimate.rate_for(share))
     }
 
@@ -350,12 +355,12 @@ mod tests {
         schedule.applied(seconds(10), 8_000);
         assert_eq!(rate(&mut schedule, 10), None);
         schedule.applied(seconds(10), 800);
-        // A quarter of the room lasts for the remaining 30 s, and a margin of 10 s.
-        assert_eq!(rate(&mut schedule, 10), Some(20));
+        // A third of the room lasts for the remaining 30 s, and a margin of 10 s.
+        assert_eq!(rate(&mut schedule, 10), Some(60));
         assert_eq!(rate(&mut schedule, 16), None);
         schedule.on_progress(seconds(20), 2, 4);
         assert!(rate(&mut schedule, 20).is_some());
-        schedule.applied(seconds(20), 3_201);
+        schedule.applied(seconds(20), 7_201);
         assert_eq!(rate(&mut schedule, 20), None);
     }
 

@@ -48,7 +48,7 @@ impl Replica {
         }
         let is_new_data = payload.is_refused_when_full();
         // For a slow checkpoint or a peer that catches up, the write may have to wait in the queue.
-        if is_new_data && let Some(due) = self.raft.delay_write(now, &command) {
+        if let Some(due) = self.delay_write(now, request, &payload) {
             self.forward(request, command);
             self.forwards.mark_throttled(request);
             return self.forwards.refused(request, due);
@@ -64,6 +64,16 @@ impl Replica {
             }
             Err(error) => self.reply(request, Err(error)),
         }
+    }
+
+    fn delay_write(
+        &mut self,
+        now: Instant,
+        request: RequestId,
+        payload: &Payload,
+    ) -> Option<Instant> {
+        self.raft
+            .delay_write(now, (self.raft.id(), request.0), payload)
     }
 
     /// Whether the client of a write has given up. Starting the write now would be a surprise at
@@ -132,7 +142,13 @@ impl Replica {
         let due = now + self.config.heartbeat_interval;
         for forwarded in requests {
             let request = RequestId(forwarded.ticket);
-            match self.raft.propose(now, Payload::Command(forwarded.command)) {
+            let payload = Payload::Command(forwarded.command);
+            if let Some(due) = self.delay_write(now, request, &payload) {
+                self.forwards.mark_throttled(request);
+                self.forwards.refused(request, due);
+                continue;
+            }
+            match self.raft.propose(now, payload) {
                 Ok(_) => self.forwards.proposed(request),
                 Err(RequestError::DiskFull) if self.forwards.cancel_if_not_done(request) => {
                     self.reply(request, Err(RequestError::DiskFull));

@@ -58,8 +58,8 @@ pub struct Policy {
     /// beyond the previous one. Then a leader delays new data, and a follower stops acknowledging.
     /// If that lasts, the leader transfers leadership to a member that keeps up. While there are
     /// [reports of progress](super::Input::CheckpointProgress), writes only slow down at the limit,
-    /// and may exceed it by half. With any limit, a large delete makes a checkpoint due, which
-    /// frees its memory.
+    /// and may double it. With any limit, a large delete makes a checkpoint due, which frees its
+    /// memory.
     pub checkpoint_backlog_max: Option<usize>,
     /// The same limit for the committed log that waits to be applied. If either backlog exceeds its
     /// own limit by a further `apply_backlog_max` bytes, a leader refuses deletes and keepalives.

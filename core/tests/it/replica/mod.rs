@@ -10,6 +10,7 @@ mod forwarding;
 mod join;
 mod membership;
 mod outages;
+mod pacing;
 mod pipelining;
 mod policy;
 mod read_index;
