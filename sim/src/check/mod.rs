@@ -77,12 +77,11 @@ use consistency::events::Events;
 use consistency::linearizability::ClientHistory;
 use consistency::state::{RetainedHistory, States};
 use consistency::watch::Streams;
-use expiry::ttl::{ExpiryEntry, LeaderProgress, Outages, ResponseTimes, check_expiry_under_churn};
+use expiry::ttl::{LeaderProgress, Outages, ResponseTimes, check_expiry_under_churn};
 use limits::maintenance::Maintenance;
-use limits::memory::Sizes;
 use limits::queues::may_refuse;
 use limits::space::WalUsage;
-use limits::traffic::{AppendWindows, SnapshotRequests};
+use limits::traffic::AppendWindows;
 use progress::forwarding::Forwarding;
 use progress::read_rounds::ReadRounds;
 use raft::durability::{Durability, Image};
@@ -125,9 +124,6 @@ pub(crate) struct Checks {
     states: States,
     events: Events,
     windows: AppendWindows,
-    /// When each leader last got a response from each peer in its current term.
-    last_response: BTreeMap<(usize, NodeId), Time>,
-    snapshot_requests: SnapshotRequests,
     outages: Outages,
     ttl_periods: expiry::cluster_time::TtlPeriods,
     grace: expiry::grace::State,
@@ -141,7 +137,6 @@ pub(crate) struct Checks {
     ids: Vec<NodeId>,
     membership: raft::membership::Changes,
     decisions: decisions::State,
-    last_expiry: Option<ExpiryEntry>,
     clock_resolution: Duration,
     /// How recent a TTL grant must be for a new leader to renew it (T1).
     renewal_window: Duration,
@@ -173,7 +168,6 @@ struct NodeRecord {
     stats_offset: Option<OperationCounts>,
     stats: OperationCounts,
     queues: Queues,
-    sizes: Option<Sizes>,
     inherited_bytes: usize,
     /// The index of a durable checkpoint through which the log has not been trimmed yet.
     trimmable_through: Option<Index>,
@@ -187,8 +181,6 @@ struct NodeRecord {
     late_round: progress::late_rounds::Member,
     /// Its oldest retained event when a history read last completed or failed.
     oldest_event: V2Index,
-    /// Whether its open history slice had lost values at its start or its last checkpoint.
-    had_lost_slice: bool,
     maintenance: Maintenance,
     forwarded_bytes_before: Option<usize>,
     /// Pending writes that arrived while it had capacity, and so must not be refused as busy.
@@ -199,8 +191,6 @@ struct NodeRecord {
     shutdown_at: Time,
     is_closed: bool,
     just_checkpointed: bool,
-    /// Whether a snapshot transfer has begun in this step, perhaps after a trim.
-    just_began_transfer: bool,
     is_disk_full: bool,
     /// Whether a write has completed since its disk was last full.
     has_written_with_space: bool,
@@ -265,8 +255,6 @@ impl Checks {
             states: States::default(),
             events: Events::default(),
             windows: AppendWindows::default(),
-            last_response: BTreeMap::new(),
-            snapshot_requests: SnapshotRequests::default(),
             outages: Outages::new(node_count),
             ttl_periods: expiry::cluster_time::TtlPeriods::default(),
             grace: expiry::grace::State::default(),
@@ -279,7 +267,6 @@ impl Checks {
             ids,
             membership: raft::membership::Changes::default(),
             decisions: decisions::State::default(),
-            last_expiry: None,
             clock_resolution,
             renewal_window,
         }
@@ -288,21 +275,6 @@ impl Checks {
     /// Disables counters and timestamps, so that an exhaustive search can merge equivalent states.
     pub(crate) const fn disable_counters(&mut self) {
         self.keeps_counters = false;
-    }
-
-    /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`. It must not
-    /// keep doing so while an earlier snapshot is in flight (B5).
-    pub(crate) fn on_snapshot_request(
-        &mut self,
-        now: Time,
-        node_index: usize,
-        to: NodeId,
-        term: Term,
-    ) -> Verdict {
-        if !self.enabled {
-            return Ok(());
-        }
-        self.snapshot_requests.on_request(now, node_index, to, term)
     }
 
     /// Whether `node_index` has been shutting down long enough to fail its pending requests.
@@ -353,7 +325,6 @@ impl Checks {
         }
         self.outages.on_start(now, node_index);
         self.windows.on_restart(node_index);
-        self.snapshot_requests.on_restart(node_index);
         self.read_rounds.on_restart(node_index);
         self.forwarding.on_restart(node_index);
         let recovered =
@@ -432,10 +403,6 @@ impl Checks {
                     Some(applied.index.min(replica.raft().persisted_index()));
                 record.maintenance.on_checkpoint_durable();
                 record.just_checkpointed = true;
-                record.sizes = Some(Sizes::new(&self.config, replica.policy(), replica.store()));
-            }
-            Input::SetPolicy(policy) => {
-                record.sizes = Some(Sizes::new(&self.config, policy, replica.store()));
             }
             Input::HistoryRead { .. }
             | Input::HistoryReadFor { .. }
@@ -477,23 +444,17 @@ impl Checks {
                 record.within_capacity.remove(request);
             }
             Input::Shutdown => {
-                record.maintenance.on_shutdown();
                 record.shutdown_term = Some(replica.raft().hard_state().term);
                 record.shutdown_at = now;
             }
-            Input::Unreachable { peer } => {
-                self.windows.reset(node_index, *peer);
-                self.forwarding.on_disconnect(node_index);
-            }
+            Input::Unreachable { peer } => self.windows.reset(node_index, *peer),
             Input::SnapshotStarted { to, .. } => {
                 record.snapshot_targets.insert(*to);
-                record.just_began_transfer = true;
                 record.snapshot_bytes = record.snapshot_bytes.max(replica.store().row_bytes());
                 self.windows.reset(node_index, *to);
             }
             Input::SnapshotSent { to, .. } => {
                 record.snapshot_targets.remove(to);
-                self.snapshot_requests.on_finished(node_index, *to);
                 self.windows.reset(node_index, *to);
             }
             _ => {}

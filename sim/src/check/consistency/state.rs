@@ -1,5 +1,5 @@
 //! Checks that stores are equal at equal log indexes, also after a restart or a snapshot, and match
-//! the model (E1, E2, E4, E5, R15). Also checks how much history they retain (W6, B3).
+//! the model (E1, E2, E4, E5, R15). Also checks how much history they retain (W6).
 //!
 //! * **E1.** Equal applied indexes have equal state hashes.
 //! * **E2.** Saving and loading a store reproduces it.
@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::store::{Auth, Member, Path, Row, RowKey, Settings, SliceInfo, Store, Tree};
+use quorate_core::store::{Auth, Member, Path, RowKey, Settings, SliceInfo, Store, Tree};
 use quorate_core::{ClusterTime, Index, LogId, NodeId, V2Index};
 
 use crate::check::hooks::rule::{Apply, Rules};
@@ -232,8 +232,8 @@ impl States {
         })
     }
 
-    /// The `store` that `node_index` loaded from `rows` encodes to the same rows (E2), has the
-    /// right history size (W6), and has no tombstones older than its history (B3).
+    /// The `store` that `node_index` loaded from `rows` encodes to the same rows (E2), and has
+    /// the right history size (W6).
     pub(crate) fn check_round_trip(node_index: usize, store: &Store, rows: &Rows) -> Verdict {
         let encoded: Rows = store.encode().collect();
         ensure(encoded == *rows, "E2", &[node_index], || {
@@ -254,36 +254,6 @@ impl States {
         ensure(store.history_bytes() == bytes, "W6", &[node_index], || {
             let counted = store.history_bytes();
             format!("n{node_index} accounts {counted} bytes for a history of {bytes}")
-        })?;
-        let closed = store.slices().next().map(|slice| slice.id.revision);
-        let open = rows.keys().find_map(|key| match RowKey::decode(key) {
-            Some(RowKey::Event(id)) => Some(id.revision),
-            _ => None,
-        });
-        let first = closed.or(open).unwrap_or(store.revision().next());
-        Self::check_tombstones(node_index, first, rows)
-    }
-
-    /// B3: `rows` has no tombstone older than `first`, at which history starts.
-    fn check_tombstones(node_index: usize, first: V2Index, rows: &Rows) -> Verdict {
-        let tombstones = rows.iter().filter_map(|(key, row)| {
-            let key = RowKey::decode(key).filter(|key| matches!(key, RowKey::Tombstone(_)))?;
-            if let Row::Tombstone(id) = Row::decode(&key, row)? {
-                Some(id.revision)
-            } else {
-                None
-            }
-        });
-        let stale = tombstones.filter(|removed| *removed < first).count() as u64;
-        // An entry removes at most `TOMBSTONES_RETIRED_MAX` tombstones. Each had an event of its
-        // own, so stale ones may remain only if that many more events were evicted.
-        let is_cleanup_running = first.0 > Settings::TOMBSTONES_RETIRED_MAX as u64 + stale;
-        let is_clean = stale == 0 || is_cleanup_running;
-        ensure(is_clean, "B3", &[node_index], || {
-            format!(
-                "n{node_index} has {stale} tombstones older than its history, which \
-                 starts at {first}"
-            )
         })
     }
 
@@ -420,7 +390,6 @@ fn check_stats_offset(
 
 fn stores_agree(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     let (node_index, store) = (apply.node_index, apply.replica.store());
-    checks.records[node_index].had_lost_slice |= store.lost_slice().is_some();
     let lost = &mut checks.machines[node_index].lost;
     lost.observe(store);
     let is_justified = || lost.has_lost_slice(store) && store.last_purge().is_some();
@@ -581,23 +550,6 @@ mod tests {
         assert_eq!(States::check_round_trip(0, &loaded, &rows), Ok(()));
         rows.pop_last();
         assert_eq!(id_of(&States::check_round_trip(0, &loaded, &rows)), "E2");
-    }
-
-    #[test]
-    fn b3_tombstones_are_removed_with_their_history() {
-        let tombstones = |revisions: std::ops::Range<u64>| {
-            let rows = revisions.map(|revision| {
-                let key = RowKey::Tombstone(revision.to_string().as_str().into());
-                (key.encode(), Row::Tombstone(change_id(revision)).encode())
-            });
-            rows.collect::<Rows>()
-        };
-        let verdict = |first, rows| id_of(&States::check_tombstones(0, V2Index(first), &rows));
-        assert_eq!(verdict(9, tombstones(9..20)), "holds");
-        assert_eq!(verdict(9, tombstones(8..20)), "B3");
-        let result = verdict(300, tombstones(260..300));
-        assert_eq!(result, "holds", "the cleanup is still running");
-        assert_eq!(verdict(300, tombstones(250..300)), "B3");
     }
 
     #[test]

@@ -59,17 +59,6 @@ impl Checks {
             .on_rotation(last, segment);
     }
 
-    /// A checkpoint may come early for a purge, or to replace the events of a lost slice.
-    pub(crate) fn before_checkpoint(&mut self, node_index: usize, replica: &Replica) {
-        let record = &mut self.records[node_index];
-        let is_lost = replica.store().lost_slice().is_some();
-        let has_closed = std::mem::replace(&mut record.had_lost_slice, is_lost) && !is_lost;
-        let stage = replica.purge_stage();
-        if has_closed || matches!(stage, PurgeStage::Log | PurgeStage::DiskFull) {
-            record.maintenance.allow_early_checkpoint();
-        }
-    }
-
     /// Checks a member in the last stage of the purge at `index`, in which only the files of its
     /// `tables` remain to be merged.
     pub(crate) fn check_purged(

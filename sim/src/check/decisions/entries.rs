@@ -1,5 +1,5 @@
 //! Checks the entries that a leader appends, other than memberships: no new data while it is
-//! throttled (G8) or no quorum has disk space (G9), and compactions:
+//! throttled (B10) or no quorum has disk space (G9), and compactions:
 //!
 //! * **G6.** Automatic compaction keeps the configured period or number of revisions.
 
@@ -62,15 +62,14 @@ impl Checks {
     }
 
     fn check_entry(&mut self, node_index: usize, entry: &Entry, replica: &Replica) -> Verdict {
-        let sizes = self.sizes(node_index, replica);
         let (member, at) = (&self.records[node_index].decisions, entry.id);
         let context = &member.entries;
         let Payload::Command(command) = &entry.payload else {
             return Ok(());
         };
         if is_new_data(command) {
-            let is_throttled = member.throttle.is_in_force(replica, sizes);
-            ensure(!is_throttled, "G8", &[node_index], || {
+            let is_throttled = member.throttle.is_in_force(replica);
+            ensure(!is_throttled, "B10", &[node_index], || {
                 format!("n{node_index} accepts {at} although its checkpoint is too far behind")
             })?;
             // It was appended during this step, so the quorum must be full before and after.

@@ -157,16 +157,12 @@ impl Checks {
     }
 
     fn check_idle(&mut self, node_index: usize, replica: &Replica) -> Verdict {
-        let sizes = self.sizes(node_index, replica);
         let record = &mut self.records[node_index];
         if record.decisions.clock.is_none() {
             return Ok(());
         }
         record.quota.is_exact = true;
-        record
-            .decisions
-            .throttle
-            .on_idle(node_index, replica, sizes)?;
+        record.decisions.throttle.on_idle(replica);
         record.decisions.priorities.on_idle(node_index)?;
         self.check_impairment(node_index, replica)?;
         self.check_failovers(node_index, replica)?;

@@ -1,22 +1,23 @@
-//! Checks that a member is throttled exactly while too many applied entries await a checkpoint
-//! (G8). Beyond a further *margin*, `apply_backlog_max`, it refuses deletes and keepalives too.
-//!
-//! It may pace its writes instead, but only between the limit and half as much again (B16).
+//! Checks that a member takes no new data while far too many applied entries await a checkpoint
+//! (B10), and tracks whether that backlog justifies a refusal. Beyond a further *margin*,
+//! `apply_backlog_max`, a member refuses deletes and keepalives too.
 
 use quorate_core::raft::Entry;
 use quorate_core::{Index, Policy, Replica, Write};
 
-use crate::check::limits::memory::Sizes;
 use crate::check::{Checks, Verdict, ensure};
 use crate::marks::Mark;
 
 /// No simulated run writes this much, so a limit at or above it is never reached.
 const REACHABLE_BYTES: usize = 64 << 20;
 
+/// Paced writes may take the backlog to this multiple of its limit.
+const PACED_FACTOR: usize = 2;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Throttle {
     pub is_checkpointing: bool,
-    /// Whether it was behind when last idle, although a checkpoint was in flight.
+    /// Whether it was far behind when last idle, although a checkpoint was in flight.
     was_required: bool,
     /// Whether the backlog exceeded its limit then, with or without a checkpoint in flight.
     pub was_behind: bool,
@@ -25,21 +26,10 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    pub(super) fn on_idle(
-        &mut self,
-        node_index: usize,
-        replica: &Replica,
-        sizes: Sizes,
-    ) -> Verdict {
-        self.was_behind = is_behind(replica, sizes.backlog_bytes);
+    pub(super) fn on_idle(&mut self, replica: &Replica) {
+        self.was_behind = is_behind(replica, 1);
         self.has_low_margin = has_low_margin(replica.policy());
-        self.was_required = self.was_behind && self.is_checkpointing && must_stop(replica, sizes);
-        ensure(
-            self.was_behind || !replica.is_paced(),
-            "B16",
-            &[node_index],
-            || format!("n{node_index} paces writes although its backlog is within the limit"),
-        )
+        self.was_required = self.was_behind && self.must_stop(replica);
     }
 
     /// Errs toward allowing refusals: a low margin counts at once, a high one only once idle.
@@ -48,8 +38,12 @@ impl Throttle {
     }
 
     /// Whether throttling is required now, and already was when the member was last idle.
-    pub(super) fn is_in_force(&self, replica: &Replica, sizes: Sizes) -> bool {
-        self.was_required && self.is_checkpointing && must_stop(replica, sizes)
+    pub(super) fn is_in_force(&self, replica: &Replica) -> bool {
+        self.was_required && self.must_stop(replica)
+    }
+
+    fn must_stop(&self, replica: &Replica) -> bool {
+        self.is_checkpointing && is_behind(replica, PACED_FACTOR)
     }
 }
 
@@ -59,20 +53,13 @@ fn has_low_margin(policy: &Policy) -> bool {
         .is_some_and(|bytes| bytes < REACHABLE_BYTES)
 }
 
-fn must_stop(replica: &Replica, sizes: Sizes) -> bool {
-    let with_pacing = |limit: usize| limit + limit / 2 * usize::from(replica.is_paced());
-    is_behind(replica, sizes.backlog_bytes.map(with_pacing))
-}
-
-fn is_behind(replica: &Replica, limit: Option<usize>) -> bool {
+/// Whether the backlog exceeds `factor` times its limit.
+fn is_behind(replica: &Replica, factor: usize) -> bool {
+    let limit = replica.memory_plan().checkpoint_backlog_max;
     limit.is_some_and(|limit| {
         let backlog = replica.checkpointed().index.0 + 1..=replica.store().applied().index.0;
         let entries = backlog.filter_map(|index| replica.raft().entry(Index(index)));
-        let mut running_totals = entries.map(Entry::weight).scan(0, |sum, weight| {
-            *sum += weight;
-            Some(*sum)
-        });
-        limit < REACHABLE_BYTES && running_totals.any(|sum| sum > limit)
+        limit < REACHABLE_BYTES && entries.map(Entry::weight).sum::<usize>() > factor * limit
     })
 }
 
@@ -83,7 +70,6 @@ impl Checks {
         write: &Write,
         replica: &Replica,
     ) -> Verdict {
-        let sizes = self.sizes(node_index, replica);
         let record = &self.records[node_index];
         // `entries.rs` checks a leader's new entries.
         if replica.raft().is_leader() || record.is_disk_full {
@@ -93,8 +79,8 @@ impl Checks {
         self.model
             .marks
             .add_if(throttle.was_required && !is_empty, Mark::FollowerThrottled);
-        let is_allowed = is_empty || !throttle.is_in_force(replica, sizes);
-        ensure(is_allowed, "G8", &[node_index], || {
+        let is_allowed = is_empty || !throttle.is_in_force(replica);
+        ensure(is_allowed, "B10", &[node_index], || {
             format!("n{node_index} writes {write} although its checkpoint is too far behind")
         })
     }

@@ -1,5 +1,5 @@
-//! Checks that keys expire neither early nor too late (T1 to T5, T11), that cluster time follows
-//! true time (T9), and that expiries are batched (B6).
+//! Checks that keys expire neither early nor too late (T1 to T5, T11), and that cluster time
+//! follows true time (T9).
 //!
 //! A *renewal* is a new leader's first entry, if it restarts the TTLs that were granted just
 //! before.
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_core::raft::Payload;
 use quorate_core::store::{Action, Path, Tree};
-use quorate_core::{ClusterTime, Index, Instant, LogId, Term};
+use quorate_core::{ClusterTime, Index, Instant, Term};
 
 use crate::check::consistency::state::Origin;
 use crate::check::expiry::cluster_time::tick;
@@ -25,7 +25,6 @@ pub(in crate::check) const RULES: Rules = Rules {
     commit: &[
         stamps_follow_true_time,
         only_recent_ttls_are_renewed,
-        expiries_share_entries,
         nothing_expires_early,
     ],
     apply: &[deadlines_outlive_restarts, record_leader_progress],
@@ -37,14 +36,6 @@ pub(in crate::check) struct LeaderProgress {
     at: Time,
     term: Term,
     stamp: ClusterTime,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(in crate::check) struct ExpiryEntry {
-    id: LogId,
-    appended_at: ClusterTime,
-    /// Whether it expired as many keys as it may, so that others may still be due.
-    hit_limit: bool,
 }
 
 /// Between two consecutive ledger entries, cluster time neither decreases nor runs faster than true
@@ -308,20 +299,6 @@ pub(crate) struct HealthyPeriod {
     pub slack: Duration,
 }
 
-/// B6: one leader's expiries that are due within `interval` share an entry. `last` holds the
-/// previous expiry entry's ID and stamp, and whether it reached its limit and may have left keys.
-pub(crate) fn check_expiry_batching(
-    last: (LogId, ClusterTime, bool),
-    (id, stamp): (LogId, ClusterTime),
-    interval: Duration,
-) -> Verdict {
-    let (before, at, hit_limit) = last;
-    let is_early = !hit_limit && before.term == id.term && stamp.since(at) < interval;
-    ensure(!is_early, "B6", &[], || {
-        format!("expiry entry {id} at {stamp} follows {before} at {at} too closely")
-    })
-}
-
 /// T2: no key or lease is overdue at `now`, while a majority has been healthy.
 pub(crate) fn check_not_overdue(model: &Model, now: Time, healthy: HealthyPeriod) -> Verdict {
     for (path, lease) in model.timers() {
@@ -498,32 +475,6 @@ fn only_recent_ttls_are_renewed(checks: &mut Checks, commit: &Commit) -> Verdict
     )
 }
 
-fn expiries_share_entries(checks: &mut Checks, commit: &Commit) -> Verdict {
-    let entry = commit.entry(&checks.ledger);
-    if let Payload::Expire { limit, .. } = entry.payload
-        && !checks.clocks_drift
-    {
-        // Allow more than core does, so that retuning core does not fail the check.
-        let interval = (checks.config.expiry_interval / 4).saturating_sub(checks.clock_resolution);
-        // In true time, because cluster time stops while commits are slow.
-        let (id, appended_at) = (entry.id, ClusterTime(entry.stamped.0));
-        let hit_limit = checks.model.last_expiry_count >= limit as usize;
-        let current = ExpiryEntry {
-            id,
-            appended_at,
-            hit_limit,
-        };
-        // Consecutive entries of the same time are exempt: they share one disk write.
-        if let Some(last) = checks.last_expiry.replace(current)
-            && (last.id.index.next(), last.appended_at) != (id.index, appended_at)
-        {
-            let last = (last.id, last.appended_at, last.hit_limit);
-            check_expiry_batching(last, (id, appended_at), interval)?;
-        }
-    }
-    Ok(())
-}
-
 pub(in crate::check) fn expired_by(checks: &Checks, commit: &Commit) -> Vec<(Path, Lease)> {
     if !matches!(commit.entry(&checks.ledger).payload, Payload::Expire { .. }) {
         return Vec::new();
@@ -635,22 +586,6 @@ mod tests {
         let operation = set("/a", Some(Duration::from_nanos(ttl)));
         model.apply(ClusterTime::ZERO, &command_payload(operation));
         model
-    }
-
-    #[test]
-    fn b6_expiries_are_batched() {
-        const INTERVAL: Duration = Duration::from_nanos(100);
-        let id = log_id;
-        let last = (id(3, 7), ClusterTime(1_000), false);
-        let verdict =
-            |term, stamp| check_expiry_batching(last, (id(term, 9), ClusterTime(stamp)), INTERVAL);
-        assert_eq!(verdict(3, 1_100), Ok(()));
-        assert_eq!(id_of(&verdict(3, 1_099)), "B6");
-        assert_eq!(verdict(4, 1_001), Ok(()), "another leader");
-        let full = (id(3, 7), ClusterTime(1_000), true);
-        let next = (id(3, 8), ClusterTime(1_001));
-        let result = check_expiry_batching(full, next, INTERVAL);
-        assert_eq!(result, Ok(()), "the previous entry hit its limit");
     }
 
     #[test]

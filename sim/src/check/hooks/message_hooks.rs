@@ -1,6 +1,6 @@
 //! The hooks that run the checkers on peer messages, client responses and watch events.
 
-use quorate_core::raft::{AppendOutcome, Forwarded, Message, MessageBody};
+use quorate_core::raft::{Forwarded, Message, MessageBody};
 use quorate_core::store::v3::Request;
 use quorate_core::store::{Body, Event, Response};
 use quorate_core::{
@@ -12,7 +12,7 @@ use crate::check::consistency::watch;
 use crate::check::data::integrity;
 use crate::check::hooks::rule::{Sent, enforce};
 use crate::check::limits::queues;
-use crate::check::limits::traffic::{self, IdleBaseline, Traffic};
+use crate::check::limits::traffic::{self, IdleBaseline};
 use crate::check::raft::election::{self, Election, ObservedState};
 use crate::check::v3::request::call_in;
 use crate::check::{Checks, Verdict};
@@ -24,7 +24,6 @@ impl Checks {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the rest are not needed")]
     pub(crate) fn on_receive(
         &mut self,
-        now: Time,
         node_index: usize,
         from: NodeId,
         message: &Message,
@@ -42,15 +41,7 @@ impl Checks {
         }
         let (raft, term) = (replica.raft(), message.term);
         match &message.body {
-            MessageBody::AppendReply { outcome, .. } => {
-                self.windows.reset(node_index, from);
-                if term == raft.hard_state().term {
-                    self.last_response.insert((node_index, from), now);
-                }
-                if !matches!(outcome, AppendOutcome::Conflict { .. }) {
-                    self.snapshot_requests.on_finished(node_index, from);
-                }
-            }
+            MessageBody::AppendReply { .. } => self.windows.reset(node_index, from),
             MessageBody::HeartbeatReply { .. } => self.windows.on_heartbeat_reply(node_index, from),
             MessageBody::PreVoteReply { granted: true } => {
                 self.election.on_pre_vote_granted(node_index, term, from)
@@ -152,23 +143,9 @@ impl Checks {
         })
     }
 
-    /// B5: an encoded message is no larger than its accounted size.
-    pub(crate) fn check_message_size(
-        &self,
-        node_index: usize,
-        body: &MessageBody,
-        bytes: usize,
-    ) -> Verdict {
-        if !self.enabled {
-            return Ok(());
-        }
-        traffic::check_encoded_size(node_index, body, bytes)
-    }
-
     /// Checks a message that a node sends.
     pub(crate) fn on_send(
         &mut self,
-        now: Time,
         node_index: usize,
         to: NodeId,
         replica: &Replica,
@@ -179,7 +156,6 @@ impl Checks {
         }
         self.machines[node_index].messages_sent += u64::from(self.keeps_counters);
         let sent = Sent {
-            now,
             node_index,
             replica,
             to,
@@ -332,7 +308,7 @@ impl Checks {
         }
     }
 
-    /// B6: `majority` has not sent too many messages in the idle period that began at `before`.
+    /// B5: `majority` has not sent too many messages in the idle period that began at `before`.
     pub(crate) fn check_idle_traffic(
         &self,
         now: Time,
@@ -343,12 +319,10 @@ impl Checks {
             // Clocks beyond the drift bound (C4) may send more heartbeats.
             return Ok(());
         }
-        let traffic = Traffic {
-            span: now.since(before.since),
-            messages: self.messages_sent_by(majority) - before.messages,
-            entries: self.ledger.last().0 - before.committed.0,
-        };
-        traffic::check_idle_traffic(majority, self.records.len(), traffic, &self.config)
+        let messages = self.messages_sent_by(majority) - before.messages;
+        let counts = (messages, self.ledger.last().0 - before.committed.0);
+        let (members, span) = (self.records.len(), now.since(before.since));
+        traffic::check_idle_traffic(majority, members, span, counts, &self.config)
     }
 
     fn messages_sent_by(&self, majority: &[usize]) -> u64 {

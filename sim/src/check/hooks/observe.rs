@@ -9,7 +9,6 @@ use quorate_core::{Index, Replica};
 use crate::check::consistency::state::{Origin, RetainedHistory};
 use crate::check::expiry::ttl;
 use crate::check::hooks::rule::{Apply, Commit, Idle, Step, enforce};
-use crate::check::limits::memory::Sizes;
 use crate::check::raft::log::LogIndexes;
 use crate::check::{Checks, Verdict};
 use crate::env::clock::Time;
@@ -31,10 +30,6 @@ impl Checks {
             record.just_installed = true;
             record.has_installed_snapshot = true;
             record.retained_history = RetainedHistory::default();
-        }
-        // A replica plans its memory when it starts or installs a snapshot, before its store grows.
-        if installed_snapshot || record.sizes.is_none() {
-            record.sizes = Some(Sizes::new(&self.config, replica.policy(), replica.store()));
         }
         let step = Step {
             now,

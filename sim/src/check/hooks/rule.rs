@@ -108,7 +108,6 @@ pub(in crate::check) struct Apply<'a> {
 }
 
 pub(in crate::check) struct Sent<'a> {
-    pub now: Time,
     pub node_index: usize,
     pub replica: &'a Replica,
     pub to: NodeId,

@@ -1,8 +1,6 @@
 //! The hooks that run the checkers on WAL writes, checkpoints and snapshots.
 
-use std::collections::BTreeSet;
-
-use quorate_core::store::{Changes, SliceId, Store};
+use quorate_core::store::{Changes, Store};
 use quorate_core::{Index, LogId, Write};
 
 use crate::check::consistency::state::{States, StoreSummary};
@@ -10,7 +8,6 @@ use crate::check::limits::maintenance;
 use crate::check::limits::space::{self, WalUsage};
 use crate::check::raft::durability::{Image, check_power_loss};
 use crate::check::{Checks, Verdict, ensure};
-use crate::env::clock::Time;
 use crate::env::tables::Rows;
 
 impl Checks {
@@ -84,36 +81,14 @@ impl Checks {
             .check_size(node_index, bytes, segment)
     }
 
-    /// B3: the `files` of an idle node are within their bound. `log` holds the WAL's size and its
-    /// allowance for recycled segments, and `listed` the history slices that are still referenced.
-    pub(crate) fn check_files(
-        &self,
-        node_index: usize,
-        files: &[(u64, String)],
-        log: (u64, u64),
-        listed: &BTreeSet<SliceId>,
-    ) -> Verdict {
-        if !self.enabled {
-            return Ok(());
-        }
-        space::check_files(node_index, files, log, listed)
-    }
-
-    /// A checkpoint follows the rules for checkpoints and slices (B3, W6), and does not start while
-    /// a snapshot is being installed (E4).
-    pub(crate) fn on_checkpoint_start(
-        &mut self,
-        now: Time,
-        node_index: usize,
-        changes: &Changes,
-    ) -> Verdict {
+    /// A checkpoint describes its slices correctly (W6), and does not start while a snapshot is
+    /// being installed (E4).
+    pub(crate) fn on_checkpoint_start(&mut self, node_index: usize, changes: &Changes) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
         let record = &mut self.records[node_index];
-        record
-            .maintenance
-            .on_checkpoint_start(node_index, now, &self.config)?;
+        record.maintenance.on_checkpoint_start();
         ensure(!record.is_installing, "E4", &[node_index], || {
             format!("n{node_index} takes a checkpoint while installing a snapshot")
         })?;
@@ -160,12 +135,6 @@ impl Checks {
     pub(crate) fn on_open_slice_lost(&mut self, node_index: usize, store: &Store) -> Verdict {
         self.machines[node_index].lost.observe(store);
         self.check_image(node_index, store)
-    }
-
-    pub(crate) fn allow_early_checkpoint(&mut self, node_index: usize) {
-        self.records[node_index]
-            .maintenance
-            .allow_early_checkpoint();
     }
 
     /// Whether checkpoints work at `node_index`: false while it waits to retry one that failed.

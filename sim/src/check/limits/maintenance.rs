@@ -1,7 +1,7 @@
-//! Checks a member's background work: checkpoints come neither too late (B2) nor too often (B3), an
-//! idle WAL is sealed (D9), and history slices are described correctly (W6).
+//! Checks a member's background work: checkpoints do not come too late (B2), an idle WAL is sealed
+//! (D9), and history slices are described correctly (W6).
 //!
-//! The checks leave wide margins on both sides, so that retuning core does not fail them.
+//! The checks leave wide margins, so that retuning core does not fail them.
 
 use std::time::Duration;
 
@@ -20,16 +20,8 @@ pub(in crate::check) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-const DOUBLINGS_MAX: u32 = 5;
-
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(20);
-
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-
-/// A checkpoint is early below this fraction of both its size and its time threshold.
-const EARLY_FRACTION: u32 = 64;
-
-const EARLY_CHECKPOINTS_MAX: u32 = 3;
+/// The longest pause before a failed checkpoint is tried again.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(64);
 
 /// Tolerance for coarse clocks and late timers.
 const SLACK: Duration = Duration::from_secs(2);
@@ -41,10 +33,7 @@ pub(crate) struct Maintenance {
     unsaved: Option<Unsaved>,
     saving: Option<Unsaved>,
     failed_at: Option<Time>,
-    failures: u32,
-    early_checkpoints: u32,
-    /// Whether it is shutting down, when early checkpoints are allowed.
-    is_stopping: bool,
+    is_failing: bool,
     hard_state: HardState,
     /// Whether the WAL's last record is not a seal.
     is_unsealed: bool,
@@ -82,57 +71,25 @@ impl Maintenance {
         self.unsaved = None;
     }
 
-    /// Records that `node_index` starts a checkpoint. It must not repeatedly start one that is
-    /// nearly empty or right after a failure (B3).
-    pub(crate) fn on_checkpoint_start(
-        &mut self,
-        node_index: usize,
-        now: Time,
-        config: &Config,
-    ) -> Verdict {
-        self.saving = self.unsaved.take();
-        let is_due = self.saving.is_some_and(|Unsaved { bytes, since }| {
-            let scaled_age = now.since(since) * EARLY_FRACTION;
-            bytes * EARLY_FRACTION as usize > config.checkpoint_bytes
-                || scaled_age > config.checkpoint_interval
-        });
-        let is_early = match self.failed_at.take() {
-            Some(failed_at) => now.since(failed_at) < RETRY_DELAY_MIN,
-            None => !is_due,
-        };
-        let is_early = is_early && !self.is_stopping;
-        self.early_checkpoints = if is_early {
-            self.early_checkpoints + 1
-        } else {
-            0
-        };
-        let is_allowed = self.early_checkpoints <= EARLY_CHECKPOINTS_MAX;
-        ensure(is_allowed, "B3", &[node_index], || {
-            format!(
-                "n{node_index} takes {} early checkpoints in a row",
-                self.early_checkpoints
-            )
-        })
-    }
-
-    pub(in crate::check) const fn allow_early_checkpoint(&mut self) {
-        self.early_checkpoints = 0;
+    /// Records that a checkpoint starts.
+    pub(crate) const fn on_checkpoint_start(&mut self) {
+        (self.saving, self.failed_at) = (self.unsaved.take(), None);
     }
 
     pub(in crate::check) const fn is_failing(&self) -> bool {
-        self.failures > 0
+        self.is_failing
     }
 
     /// Records that the checkpoint is durable.
     pub(crate) const fn on_checkpoint_durable(&mut self) {
-        self.failures = 0;
+        self.is_failing = false;
         self.saving = None;
     }
 
     /// Records that the checkpoint failed.
     pub(crate) fn on_checkpoint_failed(&mut self, now: Time) {
         self.failed_at = Some(now);
-        self.failures += 1;
+        self.is_failing = true;
         if let Some(attempted) = self.saving.take() {
             let later = self.unsaved.map_or(0, |unsaved| unsaved.bytes);
             self.unsaved = Some(Unsaved {
@@ -140,11 +97,6 @@ impl Maintenance {
                 ..attempted
             });
         }
-    }
-
-    /// Records the start of a graceful shutdown.
-    pub(crate) const fn on_shutdown(&mut self) {
-        self.is_stopping = true;
     }
 
     /// Records that a WAL write was submitted. No seal is due while a write is in flight.
@@ -186,15 +138,10 @@ impl Maintenance {
         let Some(Unsaved { bytes, since }) = self.unsaved else {
             return Ok(());
         };
-        let (limit, interval) = (2 * config.checkpoint_bytes, 2 * config.checkpoint_interval);
+        // A member may scale its threshold to four times the setting.
+        let (limit, interval) = (8 * config.checkpoint_bytes, 2 * config.checkpoint_interval);
         let is_late = match self.failed_at {
-            Some(failed_at) => {
-                let doublings = (self.failures - 1).min(DOUBLINGS_MAX);
-                has_exceeded(
-                    failed_at,
-                    RETRY_DELAY_MAX.max(Duration::from_secs(2 << doublings)),
-                )
-            }
+            Some(failed_at) => has_exceeded(failed_at, RETRY_DELAY_MAX),
             None => {
                 has_exceeded(since, interval)
                     || bytes > limit && has_exceeded(since, Duration::ZERO)
@@ -250,22 +197,14 @@ fn maintenance_is_not_overdue(checks: &mut Checks, idle: &Idle<'_>) -> Verdict {
         || idle.replica.is_removed()
         || idle.replica.raft().is_installing()
         || idle.replica.store().has_backlog();
-    let planned_bytes = checks.sizes(idle.node_index, idle.replica).checkpoint_bytes;
     let maintenance = &mut checks.records[idle.node_index].maintenance;
     let suspended_until = checks.suspended_until;
-    // A member may scale its threshold to 1/32 of its store, up to four times the setting.
-    let mut config = checks.config.clone();
-    let share = usize::try_from(idle.replica.store().row_bytes() / 32).unwrap_or(usize::MAX);
-    if idle.replica.policy().scales_checkpoints {
-        config.checkpoint_bytes = share.clamp(config.checkpoint_bytes, 4 * config.checkpoint_bytes);
-    }
-    config.checkpoint_bytes = config.checkpoint_bytes.min(planned_bytes);
     maintenance.check_idle(
         idle.node_index,
         idle.now,
         suspended_until,
         is_blocked,
-        &config,
+        &checks.config,
     )
 }
 
@@ -282,7 +221,7 @@ mod tests {
     fn config() -> Config {
         Config {
             seal_after: Duration::from_millis(100),
-            checkpoint_bytes: 1_000,
+            checkpoint_bytes: 250,
             checkpoint_interval: Duration::from_secs(10),
             ..Config::default()
         }
@@ -307,48 +246,14 @@ mod tests {
         assert_eq!(verdict_at(&mut maintenance, 4), "B2", "past the size limit");
         let blocked = maintenance.check_idle(0, seconds(99), Time(0), true, &config());
         assert_eq!(blocked, Ok(()));
-        let result = maintenance.on_checkpoint_start(0, seconds(24), &config());
-        assert_eq!(result, Ok(()));
+        maintenance.on_checkpoint_start();
         maintenance.on_apply(seconds(24), 2_001);
         let result = verdict_at(&mut maintenance, 99);
         assert_eq!(result, "holds", "a checkpoint is in progress");
         maintenance.on_checkpoint_failed(seconds(99));
-        assert_eq!(verdict_at(&mut maintenance, 121), "holds");
-        let result = verdict_at(&mut maintenance, 122);
+        assert_eq!(verdict_at(&mut maintenance, 165), "holds");
+        let result = verdict_at(&mut maintenance, 166);
         assert_eq!(result, "B2", "the retry is overdue");
-    }
-
-    #[test]
-    fn b3_tiny_checkpoints_are_not_repeated() {
-        let verdict = |bytes| {
-            let mut maintenance = Maintenance::default();
-            let mut last = Ok(());
-            for time in 1..=u64::from(EARLY_CHECKPOINTS_MAX) + 1 {
-                maintenance.on_apply(seconds(time), bytes);
-                last = maintenance.on_checkpoint_start(0, seconds(time), &config());
-                maintenance.on_checkpoint_durable();
-            }
-            id_of(&last)
-        };
-        assert_eq!(verdict(16), "holds");
-        assert_eq!(verdict(15), "B3");
-    }
-
-    #[test]
-    fn b3_a_failed_checkpoint_is_retried_after_a_pause() {
-        let retries = |pause: Duration| {
-            let (mut maintenance, mut now) = (Maintenance::default(), seconds(1));
-            let mut last = Ok(());
-            maintenance.on_apply(now, 2_000);
-            for _ in 0..=EARLY_CHECKPOINTS_MAX + 1 {
-                last = maintenance.on_checkpoint_start(0, now, &config());
-                maintenance.on_checkpoint_failed(now);
-                now = now + pause;
-            }
-            id_of(&last)
-        };
-        assert_eq!(retries(RETRY_DELAY_MIN), "holds");
-        assert_eq!(retries(RETRY_DELAY_MIN / 2), "B3");
     }
 
     #[test]

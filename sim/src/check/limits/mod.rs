@@ -2,7 +2,6 @@
 
 pub(crate) mod idle;
 pub mod maintenance;
-pub(super) mod memory;
 pub mod queues;
 pub(crate) mod quota;
 pub mod space;

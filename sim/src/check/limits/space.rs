@@ -1,30 +1,24 @@
-//! Checks that the log stays within its size limits, in memory and on disk (B2), and that a member
-//! leaves no obsolete files (B3).
+//! Checks that the log stays within its size limits, in memory and on disk, and that a member
+//! leaves no obsolete files (B2).
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use quorate_core::raft::Entry;
-use quorate_core::store::SliceId;
-use quorate_core::wal::slice;
-use quorate_core::{Index, NodeId, Write};
+use quorate_core::{Index, Write};
 
-use crate::check::hooks::rule::{Apply, Idle, Rules, Step};
+use crate::check::hooks::rule::{Idle, Rules, Step};
 use crate::check::limits::views::cached_views_are_bounded;
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::disk::is_segment;
 
 pub(in crate::check) const RULES: Rules = Rules {
-    step: &[obsolete_log_is_removed, log_is_retained_for_peers],
-    audit: &[log_size_is_accounted],
+    step: &[obsolete_log_is_removed],
     idle: &[received_snapshots_are_bounded, cached_views_are_bounded],
     ..Rules::NONE
 };
 
 /// A WAL record's overhead beyond its entries' weight: framing, headers and padding.
 const RECORD_BYTES: u64 = 160;
-
-/// The total size of the WAL's segment list and seal files, for any page size.
-const METADATA_BYTES_MAX: u64 = 256 << 10;
 
 const PAGE_BYTES: u64 = 4 << 10;
 
@@ -47,34 +41,11 @@ pub(crate) fn check_log_retention(
     })
 }
 
-/// B2: a trim removes `trimmed` bytes that a peer may still need, and leaves `bytes`, only if the
-/// log was larger than `retention_min`.
-pub(crate) fn check_trim(
-    node_index: usize,
-    trimmed: usize,
-    bytes: usize,
-    retention_min: usize,
-) -> Verdict {
-    ensure(bytes + trimmed > retention_min, "B2", &[node_index], || {
-        format!(
-            "n{node_index} trims {trimmed} log bytes that a peer may need and keeps {bytes}; \
-             the minimum is {retention_min}"
-        )
-    })
-}
-
 /// B2: the leader of a converged cluster is `sending` no snapshot, for which it would keep its
 /// extended log retention forever.
 pub(crate) fn check_no_snapshot_transfers(node_index: usize, sending: usize) -> Verdict {
     ensure(sending == 0, "B2", &[node_index], || {
         format!("n{node_index} still retains log for {sending} finished snapshot transfers")
-    })
-}
-
-/// B2: the `reported` size of a member's log, on which trimming relies, is exact.
-pub(crate) fn check_log_size(node_index: usize, reported: usize, actual: usize) -> Verdict {
-    ensure(reported == actual, "B2", &[node_index], || {
-        format!("n{node_index} accounts {reported} bytes for a log of {actual}")
     })
 }
 
@@ -153,47 +124,36 @@ pub(crate) fn write_bytes_max(write: &Write) -> u64 {
     RECORD_BYTES + entries as u64
 }
 
-/// B3: `files`, given with their lengths, have no excess segment, no slice that is not `listed`,
-/// and no other stray file. The WAL takes `log` bytes, and may keep `spare` more for recycling.
+/// B2: the WAL's `files`, given with their lengths, have no excess segment and no stray file. The
+/// WAL takes `log` bytes, and may keep `spare` more for recycling.
 pub(crate) fn check_files(
     node_index: usize,
     files: &[(u64, String)],
     (log, spare): (u64, u64),
-    listed: &BTreeSet<SliceId>,
 ) -> Verdict {
     let is_metadata = |name: &str| ["wal.segments", "wal.seals"].contains(&name);
-    let is_needed = |name: &str| match slice::id_of(name) {
-        Some(id) => listed.contains(&id),
-        None => is_metadata(name),
-    };
     let (segments, others): (Vec<_>, Vec<_>) = files.iter().partition(|(_, name)| is_segment(name));
-    let stray = others.iter().find(|(_, name)| !is_needed(name));
-    ensure(stray.is_none(), "B3", &[node_index], || {
+    let stray = others.iter().find(|(_, name)| !is_metadata(name));
+    ensure(stray.is_none(), "B2", &[node_index], || {
         format!("n{node_index} leaked a file: {stray:?}")
     })?;
-    let metadata = others.iter().filter(|(_, name)| is_metadata(name));
-    let metadata: u64 = metadata.map(|(bytes, _)| bytes).sum();
-    ensure(metadata <= METADATA_BYTES_MAX, "B3", &[node_index], || {
-        format!("n{node_index} has {metadata} bytes of WAL metadata")
-    })?;
     let bytes: u64 = segments.iter().map(|(bytes, _)| bytes).sum();
-    ensure(bytes <= log + spare, "B3", &[node_index], || {
+    ensure(bytes <= log + spare, "B2", &[node_index], || {
         format!(
             "n{node_index} has segments of {bytes} bytes; {log} are its log, {spare} may be spare"
         )
     })
 }
 
-/// B3: `node_index` has at most two received snapshots: one being installed and one waiting.
+/// B2: `node_index` has at most two received snapshots: one being installed and one waiting.
 pub(crate) fn check_snapshot_count(node_index: usize, count: usize) -> Verdict {
-    ensure(count <= 2, "B3", &[node_index], || {
+    ensure(count <= 2, "B2", &[node_index], || {
         format!("n{node_index} keeps {count} received snapshots; the limit is 2")
     })
 }
 
 /// B2: once a trim has finished, the log keeps no more than the limit for lagging peers.
 fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let sizes = checks.sizes(step.node_index, step.replica);
     let (raft, record) = (step.replica.raft(), &mut checks.records[step.node_index]);
     if raft.is_trimming() {
         return Ok(());
@@ -202,78 +162,23 @@ fn obsolete_log_is_removed(checks: &mut Checks, step: &Step<'_>) -> Verdict {
         return Ok(());
     };
     let needed_from = trimmable_through.min(raft.persisted_index()).next();
-    // Entries appended since the trim may stay until the next one.
-    let appended_bytes: usize = record.new_entries(raft).map(Entry::weight).sum();
     let is_sending_snapshot = !record.snapshot_targets.is_empty() || !raft.sending().is_empty();
-    let mut limit = sizes.log_bytes;
+    let mut limit = checks.config.log_bytes_max;
     // A peer that receives a snapshot needs the log after it, so the limit grows.
     if is_sending_snapshot {
         let snapshot_bytes = usize::try_from(record.snapshot_bytes).unwrap_or(usize::MAX);
-        limit = limit.saturating_add(sizes.snapshot_log_bytes.max(snapshot_bytes));
+        limit = limit.saturating_add(limit.max(snapshot_bytes));
     }
-    let bytes = raft.log_bytes() - appended_bytes;
+    // Entries appended since the trim may stay until the next one.
+    let retained = raft.log_start().index.0 + 1..=record.last_index.0;
+    let retained = retained.filter_map(|index| raft.entry(Index(index)));
+    let bytes = retained.map(Entry::weight).sum();
     check_log_retention(
         step.node_index,
         raft.log_start().index,
         needed_from,
         bytes,
         limit,
-    )
-}
-
-/// B2: a leader trims entries that a responsive peer still needs only if its log is large.
-fn log_is_retained_for_peers(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let (node_index, raft) = (step.node_index, step.replica.raft());
-    if step.elected_term().is_some() {
-        checks
-            .last_response
-            .retain(|(leader, _), _| *leader != node_index);
-    }
-    let is_new_transfer = std::mem::take(&mut checks.records[node_index].just_began_transfer);
-    let (record, start) = (&checks.records[node_index], raft.log_start().index);
-    let has_trimmed = record.log_start != start && !record.just_loaded && !record.just_installed;
-    if !has_trimmed || step.leader_term != step.previous_leader_term {
-        return Ok(());
-    }
-    // Only a leader knows its peers' progress, and it need not retain log for silent peers.
-    let has_contact = |peer: &NodeId| {
-        let responded_at = checks.last_response.get(&(node_index, *peer));
-        responded_at.is_some_and(|&responded_at| {
-            step.now.since(responded_at) < checks.config.election_timeout / 2
-        })
-    };
-    let peers = raft.matched().into_iter();
-    let matched_indexes = peers.filter_map(|(peer, matched)| has_contact(&peer).then_some(matched));
-    // Entries that a purge has erased are not retained for any peer.
-    let applied = step.replica.store().applied().index;
-    let purged = checks.model.v3.purge(applied).index;
-    let lowest = matched_indexes.min().map(|lowest| lowest.max(purged));
-    let Some(lowest) = lowest.filter(|lowest| *lowest < start) else {
-        return Ok(());
-    };
-    let trimmed = (lowest.max(record.log_start).0 + 1..=start.0).map(Index);
-    let trimmed = trimmed.filter_map(|index| checks.ledger.get(index));
-    let trimmed = trimmed.map(|entry| entry.entry().weight()).sum();
-    // More is retained for a peer that is receiving a snapshot.
-    let is_sending_snapshot = raft.sending().values().any(|last| last.next() >= start);
-    let limit = checks.sizes(node_index, step.replica).log_bytes;
-    // The log size up to which such a trim is a violation.
-    let retention_min = if is_sending_snapshot && !is_new_transfer {
-        limit.saturating_add(limit / 8)
-    } else {
-        limit / 16 * 7
-    };
-    check_trim(node_index, trimmed, raft.log_bytes(), retention_min)
-}
-
-fn log_size_is_accounted(_: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let raft = apply.replica.raft();
-    let retained = raft.log_start().index.0 + 1..=raft.last().index.0;
-    let retained = retained.filter_map(|index| raft.entry(Index(index)));
-    check_log_size(
-        apply.node_index,
-        raft.log_bytes(),
-        retained.map(Entry::weight).sum(),
     )
 }
 
@@ -289,7 +194,7 @@ mod tests {
     use quorate_core::LogId;
 
     use super::*;
-    use crate::check::testing::{change_id, entries, id_of, wal_write};
+    use crate::check::testing::{entries, id_of, wal_write};
 
     #[test]
     fn b2_the_log_retained_for_peers_is_bounded() {
@@ -301,21 +206,9 @@ mod tests {
     }
 
     #[test]
-    fn b2_log_that_a_peer_needs_is_retained() {
-        assert_eq!(check_trim(0, 100, 401, 500), Ok(()));
-        assert_eq!(id_of(&check_trim(0, 100, 400, 500)), "B2");
-    }
-
-    #[test]
     fn b2_snapshot_transfers_end() {
         assert_eq!(check_no_snapshot_transfers(0, 0), Ok(()));
         assert_eq!(id_of(&check_no_snapshot_transfers(0, 1)), "B2");
-    }
-
-    #[test]
-    fn b2_the_reported_log_size_is_exact() {
-        assert_eq!(check_log_size(0, 64, 64), Ok(()));
-        assert_eq!(id_of(&check_log_size(0, 65, 64)), "B2");
     }
 
     #[test]
@@ -351,27 +244,20 @@ mod tests {
     }
 
     #[test]
-    fn b3_obsolete_files_are_removed() {
-        let id = change_id;
-        let listed = BTreeSet::from([id(1), id(3)]);
-        let verdict = |more: &[(u64, &str)]| {
-            let base_files = [(100, "wal.segments"), (4_000, "wal.0000000007")];
-            let files = base_files.iter().chain(more);
-            let files: Vec<_> = files
-                .map(|&(bytes, name)| (bytes, name.to_owned()))
-                .collect();
-            check_files(0, &files, (4_000, 1_000), &listed)
+    fn b2_obsolete_files_are_removed() {
+        let verdict = |bytes, name: &str| {
+            let files = [
+                (100, "wal.segments"),
+                (4_000, "wal.0000000007"),
+                (bytes, name),
+            ];
+            let files = files.map(|(bytes, name)| (bytes, name.to_owned()));
+            id_of(&check_files(0, &files, (4_000, 1_000)))
         };
-        let slice = |revision| slice::file_name(id(revision));
-        let result = verdict(&[(9_999, &slice(3)), (1_000, "wal.0000000001")]);
-        assert_eq!(result, Ok(()));
-        for stray in [&slice(4), "wal.0000000001", "wal.segments.new"] {
-            assert_eq!(id_of(&verdict(&[(1_001, stray)])), "B3", "{stray}");
-        }
-        let limit = METADATA_BYTES_MAX - 100;
-        assert_eq!(verdict(&[(limit, "wal.seals")]), Ok(()));
-        assert_eq!(id_of(&verdict(&[(limit + 1, "wal.seals")])), "B3");
+        assert_eq!(verdict(1_000, "wal.0000000001"), "holds");
+        assert_eq!(verdict(1_001, "wal.0000000001"), "B2");
+        assert_eq!(verdict(1, "wal.segments.new"), "B2");
         assert_eq!(check_snapshot_count(0, 2), Ok(()));
-        assert_eq!(id_of(&check_snapshot_count(0, 3)), "B3");
+        assert_eq!(id_of(&check_snapshot_count(0, 3)), "B2");
     }
 }

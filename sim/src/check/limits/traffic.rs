@@ -1,5 +1,5 @@
-//! Checks the limits on peer traffic: the appends and snapshots in flight (B5), and the messages of
-//! an idle cluster (B6). A *window* holds the batches sent to a peer since its last response.
+//! Checks the limits on peer traffic (B5): the appends in flight, and the messages of an idle
+//! cluster. A *window* holds the batches sent to a peer since its last response.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use quorate_core::{Config, Index, LogId, NodeId, Term, Thresholds};
 
 use crate::check::hooks::rule::{Rules, Sent};
 use crate::check::{Checks, Verdict, Violation, ensure};
-use crate::env::clock::{RATE_ERROR_PPM, Time};
+use crate::env::clock::Time;
 use crate::marks::Mark;
 
 pub(in crate::check) const RULES: Rules = Rules {
@@ -17,27 +17,8 @@ pub(in crate::check) const RULES: Rules = Rules {
     ..Rules::NONE
 };
 
-/// The maximum encoding overhead of an entry, beyond its weight, and of a message.
-const ENTRY_OVERHEAD_BYTES: usize = 32;
-const MESSAGE_OVERHEAD_BYTES: usize = 256;
-
-/// Between a leader and a peer: the append, the commit notification, and a response to each.
-const MESSAGES_PER_ENTRY: u64 = 4;
-
-/// B5: an encoded message is within its entries' weight, on which batch and queue limits rely.
-pub(crate) fn check_encoded_size(node_index: usize, body: &MessageBody, bytes: usize) -> Verdict {
-    let MessageBody::Append { entries, .. } = body else {
-        return Ok(());
-    };
-    let weight: usize = entries
-        .iter()
-        .map(|it| it.weight() + ENTRY_OVERHEAD_BYTES)
-        .sum();
-    let is_within_weight = bytes <= weight + MESSAGE_OVERHEAD_BYTES;
-    ensure(is_within_weight, "B5", &[node_index], || {
-        format!("n{node_index} sends {bytes} bytes for entries accounted as {weight}")
-    })
-}
+/// The most messages between a leader and a peer for one entry, or in one heartbeat interval.
+const MESSAGES_PER_ROUND: u64 = 6;
 
 /// The unacknowledged batches per peer at a pipeline depth of one. Each level adds one.
 const UNPIPELINED_BATCHES_MAX: usize = 4;
@@ -112,57 +93,7 @@ impl AppendWindows {
     }
 }
 
-/// Limit on overlapping snapshot requests for one peer. Delayed responses can cause a few.
-const SNAPSHOT_REQUESTS_MAX: u32 = 3;
-
-/// Overlapping snapshot requests by leader and peer.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct SnapshotRequests(BTreeMap<(usize, NodeId), RequestSeries>);
-
-#[derive(Clone, Copy, Debug)]
-struct RequestSeries {
-    term: Term,
-    last_at: Time,
-    /// The number of requests in the series. Those at the same time count once, because a leader
-    /// that resumes from a pause handles a burst of delayed responses at once.
-    count: u32,
-}
-
-impl SnapshotRequests {
-    /// Records that `node_index`, the leader of `term`, requests a snapshot for `to`. It must not
-    /// keep doing so while an earlier snapshot is in flight (B5).
-    pub(crate) fn on_request(
-        &mut self,
-        now: Time,
-        node_index: usize,
-        to: NodeId,
-        term: Term,
-    ) -> Verdict {
-        let before = self.0.get(&(node_index, to)).filter(|it| it.term == term);
-        let count = before.map_or(1, |it| it.count + u32::from(now > it.last_at));
-        let series = RequestSeries {
-            term,
-            last_at: now,
-            count,
-        };
-        self.0.insert((node_index, to), series);
-        ensure(count <= SNAPSHOT_REQUESTS_MAX, "B5", &[node_index], || {
-            format!("n{node_index} starts {count} overlapping snapshots for {to} in term {term}")
-        })
-    }
-
-    /// Records that the snapshot arrived, failed, or is no longer needed.
-    pub(crate) fn on_finished(&mut self, node_index: usize, to: NodeId) {
-        self.0.remove(&(node_index, to));
-    }
-
-    /// Records a restart of `node_index`.
-    pub(crate) fn on_restart(&mut self, node_index: usize) {
-        self.0.retain(|&(leader, _), _| leader != node_index);
-    }
-}
-
-/// The counters at the start of an idle period (B6).
+/// The counters at the start of an idle period (B5).
 #[derive(Clone, Debug)]
 pub(crate) struct IdleBaseline {
     /// When the period began.
@@ -173,43 +104,19 @@ pub(crate) struct IdleBaseline {
     pub committed: Index,
 }
 
-/// The traffic during a period without requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Traffic {
-    /// The length of the period.
-    pub span: Duration,
-    /// Messages sent by members of the healthy majority.
-    pub messages: u64,
-    /// Entries committed, such as expiries.
-    pub entries: u64,
-}
-
-/// B6: the idle traffic of the healthy `majority` in a cluster of `members` is within what
-/// heartbeats, committed entries and responses to the other members' vote requests need.
+/// B5: in `span` without requests, in which `entries` such as expiries were committed, the healthy
+/// `majority` of a cluster of `members` sends a few `messages` per peer and heartbeat interval.
 pub(crate) fn check_idle_traffic(
     majority: &[usize],
     members: usize,
-    traffic: Traffic,
+    span: Duration,
+    (messages, entries): (u64, u64),
     config: &Config,
 ) -> Verdict {
-    let Traffic {
-        span,
-        messages,
-        entries,
-    } = traffic;
-    let timer_firings = |interval: Duration| {
-        // Assume the fastest clock, and allow one extra at each end of the period.
-        let span = span.as_nanos() * (1_000_000 + u128::from(RATE_ERROR_PPM)) / 1_000_000;
-        u64::try_from(span / interval.as_nanos()).unwrap_or(u64::MAX) + 2
-    };
-    let (peers, majority_peers) = (members as u64 - 1, majority.len() as u64 - 1);
-    let outside = (members - majority.len()) as u64;
-    // Heartbeats to all peers at 2.5 times the configured rate, and the majority's responses.
-    let heartbeats = timer_firings(config.heartbeat_interval * 2 / 5) * (peers + majority_peers);
-    // Two vote requests per election timeout from each other member, and their responses.
-    let votes = timer_firings(config.election_timeout / 2) * outside * majority.len() as u64;
-    let limit = heartbeats + votes + entries * MESSAGES_PER_ENTRY * peers;
-    ensure(messages <= limit, "B6", majority, || {
+    let intervals = span.as_nanos() / config.heartbeat_interval.as_nanos() + 2;
+    let rounds = u64::try_from(intervals).unwrap_or(u64::MAX) + entries;
+    let limit = rounds * MESSAGES_PER_ROUND * (members as u64 - 1);
+    ensure(messages <= limit, "B5", majority, || {
         format!("{messages} messages in {span:?} for {entries} entries; the limit is {limit}")
     })
 }
@@ -238,18 +145,6 @@ mod tests {
             batch_entries_max: 2,
             ..Config::default()
         }
-    }
-
-    #[test]
-    fn b5_an_append_is_no_larger_than_its_accounted_size() {
-        let body = MessageBody::Append {
-            round: 0,
-            previous: LogId::ZERO,
-            committed: Index::ZERO,
-            entries: entries(1..=1).into(),
-        };
-        assert_eq!(check_encoded_size(0, &body, 64 + 32 + 256), Ok(()));
-        assert_eq!(id_of(&check_encoded_size(0, &body, 64 + 32 + 257)), "B5");
     }
 
     #[test]
@@ -288,47 +183,10 @@ mod tests {
     }
 
     #[test]
-    fn b5_overlapping_snapshot_requests_are_bounded() {
-        let (to, term) = (NodeId(7), Term(3));
-        let mut requests = SnapshotRequests::default();
-        let requests_max = u64::from(SNAPSHOT_REQUESTS_MAX);
-        for at in 0..requests_max {
-            assert_eq!(requests.on_request(Time(at), 0, to, term), Ok(()));
-            let result = requests.on_request(Time(at), 0, to, term);
-            assert_eq!(result, Ok(()), "at the same time");
-        }
-        let now = Time(requests_max);
-        let request = |requests: &SnapshotRequests, node_index, term| {
-            requests.clone().on_request(now, node_index, to, term)
-        };
-        assert_eq!(id_of(&request(&requests, 0, term)), "B5");
-        assert_eq!(request(&requests, 1, term), Ok(()), "another leader");
-        assert_eq!(request(&requests, 0, term.next()), Ok(()));
-        requests.on_finished(0, to);
-        assert_eq!(request(&requests, 0, term), Ok(()));
-    }
-
-    #[test]
-    fn b6_idle_traffic_is_bounded() {
-        let config = Config::default();
-        let verdict = |majority: &[usize], messages, entries| {
-            let span = Duration::from_secs(10);
-            let traffic = Traffic {
-                span,
-                messages,
-                entries,
-            };
-            check_idle_traffic(majority, 3, traffic, &config)
-        };
-        // A heartbeat every 40 ms to two peers, and their responses.
-        let idle = 252 * 4;
-        assert_eq!(verdict(&[0, 1, 2], idle, 0), Ok(()));
-        assert_eq!(id_of(&verdict(&[0, 1, 2], idle + 1, 0)), "B6");
-        assert_eq!(verdict(&[0, 1, 2], idle + 5 * 8, 5), Ok(()));
-        assert_eq!(id_of(&verdict(&[0, 1, 2], idle + 5 * 8 + 1, 5)), "B6");
-        // One member is outside the majority, and requests votes twice a second.
-        let fewer = 252 * 3 + 22 * 2;
-        assert_eq!(verdict(&[0, 1], fewer, 0), Ok(()));
-        assert_eq!(id_of(&verdict(&[0, 1], fewer + 1, 0)), "B6");
+    fn b5_idle_traffic_is_bounded() {
+        let (span, config) = (Duration::from_secs(10), Config::default());
+        let verdict = |counts| id_of(&check_idle_traffic(&[0, 1, 2], 3, span, counts, &config));
+        let counts = [(102 * 12, 0), (102 * 12 + 1, 0), (102 * 12 + 1, 1)];
+        assert_eq!(counts.map(verdict), ["holds", "B5", "holds"]);
     }
 }

@@ -20,7 +20,7 @@ pub(in crate::check) fn cached_views_are_bounded(checks: &mut Checks, idle: &Idl
     if !checks.keeps_counters {
         return Ok(());
     }
-    let limit = (checks.sizes(node_index, replica).view_bytes).max(store.live_bytes() / 8);
+    let limit = (replica.memory_plan().view_bytes).max(store.live_bytes() / 8);
     let views = &mut checks.machines[node_index].views;
     if replica.holdings().cached_views == 0 {
         views.bytes_max = limit;

@@ -81,7 +81,6 @@ pub struct Model {
     written_by_v2: BTreeSet<Value>,
     /// The nodes that were below each removed directory, by the v2 index of the removal.
     removed_below: BTreeMap<u64, Vec<Path>>,
-    pub(crate) last_expiry_count: usize,
     pub(crate) v3: Mvcc,
     v3_responses: BTreeMap<Index, V3Response>,
     /// The v3 revisions that v2 commands made.
@@ -134,7 +133,6 @@ impl Model {
             grants: vec![permissions::Grants::default()],
             written_by_v2: BTreeSet::new(),
             removed_below: BTreeMap::new(),
-            last_expiry_count: 0,
             v3: Mvcc::default(),
             v3_responses: BTreeMap::new(),
             v2_revisions: BTreeSet::new(),
@@ -176,7 +174,6 @@ impl Model {
                 let nodes = self.expire(until, limit);
                 let expired = nodes + self.expire_leases(until, limit - nodes);
                 self.stats_mut().add_expired(expired as u64);
-                self.last_expiry_count = expired;
                 None
             }
             Payload::Renew { since } => {

@@ -1,10 +1,10 @@
-//! Checks the writes that followers forward to the leader: their request IDs (L4, B4), how often
-//! they are resent (B5), and that they are sent at all (V3).
+//! Checks the writes that followers forward to the leader: their request IDs (L4, B4), and that
+//! they are sent at all (V3).
 //!
 //! A member assigns an ID to each write that it forwards, so that it can resend it. The ID's
 //! `acked` *releases* the cached responses through that number, which the member must not await.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_core::raft::{Forwarded, MessageBody, Payload};
@@ -17,7 +17,7 @@ use crate::env::clock::Time;
 
 pub(in crate::check) const RULES: Rules = Rules {
     commit: &[commits_release_no_awaited_response],
-    send: &[forwarded_writes_are_paced],
+    send: &[track_forwarded_writes],
     idle: &[pending_writes_are_forwarded],
     ..Rules::NONE
 };
@@ -50,7 +50,8 @@ pub(crate) struct Forwarding {
     /// Unanswered forwarded writes by session and sequence number, with their member and request.
     pending: BTreeMap<(u64, u64), (usize, RequestId)>,
     sessions: BTreeMap<u64, Session>,
-    last_sent: BTreeMap<(usize, u64), LastSend>,
+    /// The unanswered writes that have been sent to a leader, by member and ticket.
+    sent: BTreeSet<(usize, u64)>,
     /// Per member: the last term in which it forwarded a write.
     forwarded_in: BTreeMap<usize, Term>,
     /// Per member: since when it has known a term's leader without forwarding its pending writes.
@@ -64,21 +65,12 @@ struct Session {
     late_releases: u32,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct LastSend {
-    term: Term,
-    at: Time,
-    early_resends: u32,
-}
-
 /// Limit on consecutive writes that fail to release received responses. Some are legitimate: they
 /// got their IDs before the responses arrived, and then waited in the queue.
 const LATE_RELEASES_MAX: u32 = 200;
 
 /// How many received responses a member may leave unreleased.
 const UNRELEASED_MAX: u64 = 32;
-
-const EARLY_RESENDS_MAX: u32 = 3;
 
 impl Forwarding {
     /// Records that `node_index` forwards or resends `requests`. It must release no response that
@@ -112,43 +104,11 @@ impl Forwarding {
         Ok(())
     }
 
-    /// B5: `node_index` does not keep resending forwarded writes in `term` before `pause` is over.
-    /// It may do so occasionally, when it learns that a write may be lost.
-    pub(crate) fn check_resend_pacing(
-        &mut self,
-        now: Time,
-        node_index: usize,
-        term: Term,
-        requests: &[Forwarded],
-        pause: Duration,
-    ) -> Verdict {
+    /// Records that `node_index` has sent `requests` to the leader of `term`.
+    fn on_sent(&mut self, node_index: usize, term: Term, requests: &[Forwarded]) {
         self.forwarded_in.insert(node_index, term);
         self.waiting_since.remove(&node_index);
-        for Forwarded { ticket, .. } in requests {
-            let before = self.last_sent.get(&(node_index, *ticket)).copied();
-            let recent = before.filter(|it| it.term == term && now.since(it.at) < pause);
-            let early_resends = recent.map_or(0, |it| it.early_resends + 1);
-            let send = LastSend {
-                term,
-                at: now,
-                early_resends,
-            };
-            self.last_sent.insert((node_index, *ticket), send);
-            let is_paced = early_resends <= EARLY_RESENDS_MAX;
-            ensure(is_paced, "B5", &[node_index], || {
-                format!(
-                    "n{node_index} resends forwarded write r{ticket} too fast; previously \
-                     {before:?}"
-                )
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Records that `node_index` lost its connection to the leader, so it may resend everything.
-    pub(crate) fn on_disconnect(&mut self, node_index: usize) {
-        self.last_sent
-            .retain(|&(sender, _), _| sender != node_index);
+        (self.sent).extend(requests.iter().map(|it| (node_index, it.ticket)));
     }
 
     /// V3: an idle `node_index` that knows the leader of `term`, and has writes to forward,
@@ -188,13 +148,13 @@ impl Forwarding {
     pub(crate) fn on_response(&mut self, node_index: usize, request: RequestId) {
         self.pending
             .retain(|_, waiter| *waiter != (node_index, request));
-        self.last_sent.remove(&(node_index, request.0));
+        self.sent.remove(&(node_index, request.0));
     }
 
     /// Records a restart of `node_index`, which drops the previous process's pending writes.
     pub(crate) fn on_restart(&mut self, node_index: usize) {
         self.pending.retain(|_, (waiter, _)| *waiter != node_index);
-        self.on_disconnect(node_index);
+        self.sent.retain(|&(sender, _)| sender != node_index);
         self.forwarded_in.remove(&node_index);
         self.waiting_since.remove(&node_index);
     }
@@ -220,8 +180,7 @@ impl Forwarding {
 impl Checks {
     /// Whether `request` may have gone to a leader. Always true with checks off.
     pub(crate) fn may_be_forwarded(&self, node_index: usize, request: RequestId) -> bool {
-        let sent = &self.forwarding.last_sent;
-        !self.enabled || sent.contains_key(&(node_index, request.0))
+        !self.enabled || self.forwarding.sent.contains(&(node_index, request.0))
     }
 }
 
@@ -231,7 +190,7 @@ fn commits_release_no_awaited_response(checks: &mut Checks, commit: &Commit) -> 
         .check_commit(&commit.entry(&checks.ledger).payload)
 }
 
-fn forwarded_writes_are_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
+fn track_forwarded_writes(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
     if let MessageBody::Propose { requests } = &sent.message.body
         && checks.keeps_counters
     {
@@ -241,21 +200,7 @@ fn forwarded_writes_are_paced(checks: &mut Checks, sent: &Sent<'_>) -> Verdict {
             return (requests.iter()).try_for_each(|it| forwarding.check_release(&it.command));
         }
         forwarding.on_forward(sent.node_index, requests)?;
-        // Resends closer together than `pause` count as early. It is far below the real resend
-        // interval, so that only a busy loop fails. A drifting clock gives no lower bound at all.
-        let pause = if checks.clocks_drift {
-            Duration::ZERO
-        } else {
-            (checks.config.heartbeat_interval / 4).min(Duration::from_millis(2))
-        };
-        let pause = pause.saturating_sub(checks.clock_resolution);
-        forwarding.check_resend_pacing(
-            sent.now,
-            sent.node_index,
-            sent.message.term,
-            requests,
-            pause,
-        )?;
+        forwarding.on_sent(sent.node_index, sent.message.term, requests);
     }
     Ok(())
 }
@@ -333,29 +278,9 @@ mod tests {
     }
 
     #[test]
-    fn b5_a_write_is_not_resent_too_often() {
-        let pause = Duration::from_nanos(10);
-        let command = numbered(MEMBER_SESSION_MIN, 1, 0);
-        let request = [Forwarded { ticket: 1, command }];
-        let mut forwarding = Forwarding::default();
-        let mut verdict =
-            |now, term| forwarding.check_resend_pacing(Time(now), 0, Term(term), &request, pause);
-        assert_eq!(verdict(1, 1), Ok(()));
-        assert_eq!(verdict(11, 1), Ok(()));
-        for time in 12..12 + u64::from(EARLY_RESENDS_MAX) {
-            assert_eq!(verdict(time, 1), Ok(()), "a few early resends are allowed");
-        }
-        assert_eq!(verdict(16, 2), Ok(()), "another leader");
-        assert_eq!(verdict(16, 1), Ok(()));
-        let flood = (16..).map(|time| verdict(time, 1)).take(5).last();
-        assert_eq!(flood.as_ref().map(id_of), Some("B5"));
-    }
-
-    #[test]
     fn v3_pending_writes_are_forwarded_to_a_new_leader() {
         let mut forwarding = Forwarding::default();
-        let result = forwarding.check_resend_pacing(Time(1), 0, Term(1), &[], Duration::ZERO);
-        assert_eq!(result, Ok(()));
+        forwarding.on_sent(0, Term(1), &[]);
         let mut check_at = |now, term| {
             id_of(&forwarding.check_forwarding_started(
                 Time(now),

@@ -309,7 +309,7 @@ impl Member {
                 to,
                 message: PeerMessage::Raft(message),
             } => {
-                checks.on_send(NOW, node_index, to, &self.replica, &message)?;
+                checks.on_send(node_index, to, &self.replica, &message)?;
                 outcome.sent.push((cluster.node_index_of(to), message));
                 Ok(())
             }

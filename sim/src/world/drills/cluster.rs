@@ -38,8 +38,6 @@ pub(super) struct Member {
     pub(super) work_unit: Duration,
     pub(super) sync_time: Duration,
     pub(super) checkpoint_time: Duration,
-    /// The percent of a checkpoint's work that it reports, at equal intervals, until it is 100.
-    pub(super) checkpoint_reports: Vec<u64>,
     /// Pending inputs, by time of arrival and then by sequence number.
     inbox: BTreeMap<(Instant, u64), Input>,
     busy_until: Instant,
@@ -100,7 +98,6 @@ impl Cluster {
                 work_unit: WORK_UNIT,
                 sync_time: LATENCY,
                 checkpoint_time: LATENCY,
-                checkpoint_reports: Vec::new(),
                 inbox: BTreeMap::new(),
                 busy_until: now,
                 progress_at: now,
@@ -142,15 +139,6 @@ impl Cluster {
                 }
                 Output::Checkpoint(changes) => {
                     let (time, applied) = (self.members[index].checkpoint_time, changes.applied);
-                    let reports = self.members[index].checkpoint_reports.clone();
-                    let count = u32::try_from(reports.len()).expect("they are few");
-                    for (number, done) in (1..).zip(reports) {
-                        let report = Input::CheckpointProgress { done, total: 100 };
-                        self.deliver(index, end + time * number / count, report);
-                        if done == 100 {
-                            break;
-                        }
-                    }
                     self.deliver(index, end + time, Input::Checkpointed { applied });
                 }
                 Output::PurgeLog { index: at, .. } => {

@@ -9,7 +9,6 @@ mod hashes;
 mod latency;
 mod overload;
 mod requests;
-mod slow_checkpoints;
 
 use crate::check::Verdict;
 use crate::rng::{Draw, Purpose, Seed};
@@ -19,14 +18,13 @@ const STREAM: u64 = 1 << 52;
 type Drill = fn(Draw) -> Verdict;
 
 /// `(drill, its random stream, n)`. The drill runs in one of `n` seeds.
-const DRILLS: [(Drill, u64, u64); 6] = [
+const DRILLS: [(Drill, u64, u64); 5] = [
     // The greedy drill takes about as long as the rest of a seed.
     (greedy::run, 3, 4),
     (overload::run, 10, 3),
     (hashes::run, 12, 8),
     (latency::run, 4, 8),
     (demotion::run, 14, 8),
-    (slow_checkpoints::run, 15, 16),
 ];
 
 pub(super) fn run(seed: Seed) -> Verdict {

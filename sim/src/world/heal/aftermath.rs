@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_core::Index;
+use quorate_core::replica::Input;
 use quorate_core::store::v3::{KeyRange, Op, Range, Request};
 use quorate_core::store::{Operation, Settings, Value};
 
@@ -215,7 +216,7 @@ impl Aftermath {
 
     fn endure(&self, cluster: &mut Cluster<'_>) -> Result<bool, Violation> {
         if cluster.nodes.is_running(self.victim) {
-            cluster.checkpoint_now(self.victim)?;
+            cluster.step_replica(self.victim, Input::CheckpointNow)?;
         }
         Ok(cluster.ctx.now.since(self.since) >= cluster.ctx.timeout_max())
     }
@@ -260,7 +261,7 @@ impl Aftermath {
             Action::Checkpoint => {
                 let saved = cluster.nodes.replica(victim).checkpointed().index;
                 if saved < store.applied().index {
-                    cluster.checkpoint_now(victim)?;
+                    cluster.step_replica(victim, Input::CheckpointNow)?;
                     return Ok(false);
                 }
             }

@@ -124,11 +124,6 @@ impl<'a> Cluster<'a> {
         self.0.step_replica(node_index, input)
     }
 
-    pub(super) fn checkpoint_now(&mut self, node_index: usize) -> Verdict {
-        self.0.checks.allow_early_checkpoint(node_index);
-        self.0.step_replica(node_index, Input::CheckpointNow)
-    }
-
     pub(super) fn defragment(&mut self, node_index: usize) -> Verdict {
         self.0.defragment(node_index)
     }

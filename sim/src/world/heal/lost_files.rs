@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use quorate_core::Index;
 use quorate_core::replica::Impairment;
+use quorate_core::replica::Input;
 
 use super::{Choice, Cluster};
 use crate::check::{Verdict, Violation, ensure};
@@ -113,7 +114,7 @@ impl LostFiles {
                 if !is_healthy {
                     return cluster.check_converged("F6", &voters, waited <= timeout);
                 }
-                cluster.checkpoint_now(victim)?;
+                cluster.step_replica(victim, Input::CheckpointNow)?;
                 Phase::Saving(cluster.nodes.replica(victim).store().applied().index)
             }
             &Phase::Saving(index) => {
@@ -165,7 +166,7 @@ impl LostFiles {
             cluster.send_write_probe(self.victim);
         }
         if draw.percent(50) {
-            cluster.checkpoint_now(self.victim)?;
+            cluster.step_replica(self.victim, Input::CheckpointNow)?;
         }
         let delay_max = Duration::from_millis(*draw.pick(&[1, 10]));
         cluster.schedule_step(draw.duration_below(delay_max));

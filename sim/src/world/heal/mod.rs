@@ -357,13 +357,13 @@ impl Heal {
         )
     }
 
-    /// The leader must stay (V2), the members converge (V4), and an idle cluster send little (B6).
+    /// The leader must stay (V2), the members converge (V4), and an idle cluster send little (B5).
     fn observe_majority(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         let waited = self.waited(cluster);
         let timeout_max = cluster.ctx.timeout_max();
         self.has_converged |= cluster.nodes.have_converged(&self.healthy);
         self.check_leader_stable(cluster, self.leader)?;
-        // The idle period of the traffic bound (B6) begins once no client waits.
+        // The idle period of the traffic bound (B5) begins once no client waits.
         if waited >= timeout_max * 10 + self.backlog_time
             && self.idle_baseline.is_none()
             && cluster.checks.is_enabled()

@@ -84,10 +84,7 @@ impl Simulation {
         node_index: usize,
         changes: Changes,
     ) -> Verdict {
-        let replica = self.nodes.replica(node_index);
-        self.checks.before_checkpoint(node_index, replica);
-        self.checks
-            .on_checkpoint_start(self.ctx.now, node_index, &changes)?;
+        self.checks.on_checkpoint_start(node_index, &changes)?;
         match self.hosts.obstructions.get_mut(&node_index) {
             None => self.queue_checkpoint(node_index, changes),
             Some(Obstruction::Hangs(held)) => *held = Some(Box::new(changes)),

@@ -107,8 +107,7 @@ impl Simulation {
                     .filter(|_| !is_notice),
             )
         } else {
-            self.checks
-                .on_receive(self.ctx.now, to, from_id, &message, replica);
+            self.checks.on_receive(to, from_id, &message, replica);
             self.checks
                 .before_message(self.ctx.now, to, from_id, &message, replica);
             self.checks.capture_before_message(local, replica, &message)
@@ -296,10 +295,6 @@ impl Simulation {
             let alarm = &mut self.hosts[node_index].quota_alarm;
             alarm.on_output(&output, replica.store().live_bytes())?;
         }
-        if let Output::SendSnapshot { to } = output {
-            let term = replica.raft().hard_state().term;
-            self.checks.on_snapshot_request(now, node_index, to, term)?;
-        }
         let Some(output) = self.route_to_storage(node_index, output)? else {
             return Ok(());
         };
@@ -421,9 +416,8 @@ impl Simulation {
         {
             checks.check_transfer(from, to, replica.raft().last())?;
         }
-        checks.on_send(self.ctx.now, from, to, replica, message)?;
+        checks.on_send(from, to, replica, message)?;
         let bytes = encode_message(message);
-        checks.check_message_size(from, &message.body, bytes.len())?;
         self.ctx.trace(trace::SEND, from, xxh3_64(&bytes));
         self.send(from, to, &message.body, bytes.into())
     }

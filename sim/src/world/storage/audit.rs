@@ -4,7 +4,7 @@
 //!   evicted to free space, and the log that it retains for backups.
 //! * **F6.** Corruption prevents a start only if it hits live data. A running member finds and
 //!   repairs all corruption by itself.
-//! * **B3.** An idle member keeps no *stray* file, that is, none that its checkpoint does not need.
+//! * **B2.** An idle member keeps no *stray* file, that is, none that its checkpoint does not need.
 //! * **A8.** Once a purge has finished, the values and key names that it erased are in no file.
 
 use std::collections::BTreeSet;
@@ -499,7 +499,7 @@ impl Auditor<'_> {
             .filter(|_| !is_busy && storage.files.failures() == 0);
         ensure(
             stray.is_none() && !process.disk_full,
-            "B3",
+            "B2",
             &[node_index],
             || format!("n{node_index} keeps {stray:?}, or still reports a full disk"),
         )

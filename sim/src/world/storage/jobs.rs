@@ -407,12 +407,6 @@ impl Simulation {
                 return self.auditor().maybe_audit(node_index, 4);
             }
             Input::CheckpointFailed { .. } => node.running_mut().checkpoint = None,
-            Input::CheckpointNow
-            | Input::CheckpointCorrupt
-            | Input::LogCorrupt
-            | Input::LogLost => {
-                self.checks.allow_early_checkpoint(node_index);
-            }
             Input::CheckpointAwaitsSpace => {
                 let marks = &mut self.checks.model.marks;
                 marks.add(Mark::CheckpointAwaitedSpace);

@@ -6,6 +6,7 @@ use quorate_core::wal::{Files as _, Recovered, Wal};
 use quorate_core::{LogId, RecoveredState};
 
 use super::{STREAM, Storage};
+use crate::check::limits::space;
 use crate::check::raft::durability::{Image, check_all_synced, check_unreadable_tail};
 use crate::check::{Verdict, Violation, ensure};
 use crate::env::file_system::SimFileSystem;
@@ -120,7 +121,7 @@ impl Auditor<'_> {
             .map(drop)
     }
 
-    /// Checks that an idle member has synced its log (R10), and keeps no other file beside it (B3).
+    /// Checks that an idle member has synced its log (R10), and keeps no other file beside it (B2).
     pub(in crate::world) fn check_idle_log(&self, node_index: usize) -> Verdict {
         let (storage, process) = (&self.storages[node_index], self.nodes[node_index].running());
         if process.writing.is_none() && process.backlog.is_empty() {
@@ -131,7 +132,7 @@ impl Auditor<'_> {
         let files = Vec::from_iter(names.map(|it| (directory.len(&it).unwrap_or_default(), it)));
         let spare = self.ctx.limits.spare_segments as u64 * self.ctx.limits.segment_bytes;
         let log = (storage.running().workers.log.disk_bytes(), spare);
-        (self.checks).check_files(node_index, &files, log, &Default::default())
+        space::check_files(node_index, &files, log)
     }
 }
 

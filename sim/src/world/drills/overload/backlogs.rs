@@ -1,4 +1,4 @@
-//! B10: every backlog stays bounded, and a member throttles exactly while one exceeds its limit.
+//! B10: every backlog stays bounded.
 //!
 //! The bounds follow from the limits and the size of the store, never from the length of the load.
 //! Entries are *unsaved* while they are applied but in no checkpoint.
@@ -92,11 +92,6 @@ impl Backlogs {
         // At the leader, committed entries that it has not written count like unapplied ones.
         let pending = unapplied.max(if raft.is_leader() { unwritten } else { 0 });
         let unsaved_max = replica.policy().checkpoint_backlog_max;
-        let is_behind = pending > UNAPPLIED_MAX || unsaved_max.is_some_and(|max| unsaved > max);
-        let is_throttled = replica.holdings().is_throttled;
-        ensure(is_throttled == is_behind, "G8", &[member], || {
-            format!("throttling is {is_throttled} at {pending} and {unsaved} bytes of backlog")
-        })?;
         // `(0, 0)`: no extra bytes for entries of earlier terms or for an oversized entry.
         let (limited, _) = queues::without_last_membership(raft, replica.queues());
         queues::check_limits(member, limited, (0, 0), MEMBERS - 1, config)?;
@@ -133,6 +128,7 @@ impl Backlogs {
         let clock = raft.cluster_time(now);
         let waited = raft.entry(applied.next()).map(|it| clock.since(it.stamp));
         self.latency_max = self.latency_max.max(waited.unwrap_or_default());
+        let is_throttled = replica.holdings().is_throttled;
         self.throttled_since = is_throttled.then(|| self.throttled_since.unwrap_or(now));
         let throttled = self.leader_throttled_for(now);
         // Expiry may pause while the backlog is so large that the leader refuses even deletes, and

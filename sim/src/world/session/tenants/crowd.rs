@@ -1,11 +1,9 @@
 //! Drives one member's client budget, core's [`Admission`], as the server's `admission::Budget` and
 //! its HTTP layer do. The tenants share it with *crowds*: groups of equal clients that come in
-//! waves, and whose requests only hold memory. `memory` checks each decision.
-
-use std::collections::BTreeMap;
+//! waves, and whose requests only hold memory. `memory` checks the outcomes.
 
 use quorate_core::session::{
-    AccountId, Admission, AdmissionOutput, ChargeKind, Measure, QueuePlace, Vacancy,
+    AccountId, Admission, AdmissionOutput, ChargeKind, QueuePlace, Vacancy,
 };
 use quorate_core::{Duration, Instant};
 
@@ -20,21 +18,18 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 const TENANTS: usize = 10;
 const NEVER: u64 = 3_600_000;
 
-/// The charges of one kind, from clients with or without a login, wait in one queue.
-pub(super) type Lane = (ChargeKind, bool);
-
 /// What a client does again and again.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Role {
     /// The number of its address and its user. With authentication off, a login has no user.
-    pub owner: usize,
+    owner: usize,
     has_login: bool,
-    pub has_user: bool,
+    has_user: bool,
     pub is_multiplexed: bool,
     /// The charge for its connection.
     base: usize,
     /// A request makes `charges` charges of this kind and size.
-    pub kind: ChargeKind,
+    kind: ChargeKind,
     bytes: usize,
     charges: u64,
     /// The bytes per tick that it is sent, and that a library allocates for it without a charge.
@@ -68,10 +63,7 @@ pub(super) struct Connection {
     pub leaked: usize,
     pub is_trusted: bool,
     pub has_had_stream: bool,
-    pub has_kept_alive: bool,
     pub is_leaving: bool,
-    /// The bytes that the budget expects it to keep after its eviction.
-    pub rest: Option<usize>,
     pub idle_since: Instant,
     pub waiting: Option<(QueuePlace, Charge)>,
     pub request: Option<Request>,
@@ -99,12 +91,9 @@ pub(super) struct Budget {
     pub needed_max: usize,
     /// The client that waits for a place at the connection limit, and since when.
     pub newcomer: Option<(usize, Instant)>,
-    pub last_upload: Instant,
-    /// The first and the last poll of the latest overdraft.
-    pub overdraft: (Instant, Instant),
     pub overdrawn_ticks: u32,
-    /// For how many ticks eviction has owed memory to the waiters of a lane.
-    pub owed_ticks: BTreeMap<Lane, u32>,
+    /// For how many ticks a client with a login has been owed memory, and none has got any.
+    pub owed_ticks: u32,
     /// The tenants whose call has got its memory, and may start.
     pub admitted: Vec<usize>,
 }
@@ -145,6 +134,12 @@ impl Role {
     }
 }
 
+impl Charge {
+    pub(super) const fn is_stream(self) -> bool {
+        matches!(self.kind, ChargeKind::Keepalive | ChargeKind::Lasting)
+    }
+}
+
 impl Client {
     fn new(role: Role, due: Instant) -> Self {
         Self {
@@ -165,10 +160,8 @@ impl Budget {
             connections_max: *draw.pick(&[30, 1_000, 1_000, 1_000]),
             needed_max: *draw.pick(&[TOTAL * 3 / 4, 4 * TOTAL, 4 * TOTAL]),
             newcomer: None,
-            last_upload: Instant::default(),
-            overdraft: Default::default(),
             overdrawn_ticks: 0,
-            owed_ticks: BTreeMap::new(),
+            owed_ticks: 0,
             admitted: Vec::new(),
         }
     }
@@ -183,9 +176,8 @@ impl Budget {
         if draw.one_in(60) {
             self.replace_crowds(draw);
         }
-        let resident = self.resident();
         self.measure()?;
-        self.check_progress(resident)?;
+        self.check_progress()?;
         self.admit_newcomer()?;
         (0..self.clients.len()).try_for_each(|position| self.step(position))
     }
@@ -232,7 +224,7 @@ impl Budget {
     }
 
     fn has_place(&self) -> bool {
-        self.clients.len() <= self.connections_max || self.count(|_| true) < self.connections_max
+        self.clients.len() <= self.connections_max || self.connections() < self.connections_max
     }
 
     /// Evicts for the one connection that the listener has accepted beyond the limit.
@@ -327,11 +319,10 @@ impl Budget {
         let since = self.now;
         let charge = Charge { kind, bytes, since };
         if self.admission.take(since, account, kind, bytes) {
-            self.check_order(position, charge)?;
             self.on_granted(position, charge)?;
         } else {
             let place = (self.admission.wait(since, account, kind, bytes, position)).ok();
-            self.check_not_granted(position, charge, place.is_some())?;
+            self.check_not_granted(position, charge)?;
             let connection = &mut self.clients[position].connection;
             (connection.waiting, connection.is_leaving) =
                 (place.map(|it| (it, charge)), place.is_none());
@@ -343,7 +334,6 @@ impl Budget {
         self.check_grant(position, charge)?;
         let client = &mut self.clients[position];
         let connection = &mut client.connection;
-        (self.owed_ticks).remove(&(charge.kind, connection.is_trusted));
         let Some(request) = &mut connection.request else {
             (connection.base, connection.idle_since) = (charge.bytes, self.now);
             client.due = self.now;
@@ -352,11 +342,8 @@ impl Budget {
         (request.granted, request.charges) = (request.granted + charge.bytes, request.charges - 1);
         client.due = self.now + client.role.hold;
         if connection.is_trusted {
-            connection.has_kept_alive |= charge.kind == ChargeKind::Keepalive;
             connection.has_had_stream |= charge.is_stream();
-            if charge.kind == ChargeKind::Upload {
-                self.last_upload = self.now;
-            }
+            self.owed_ticks = 0;
         }
         self.admitted
             .extend((position < TENANTS).then_some(position));
@@ -364,30 +351,23 @@ impl Budget {
     }
 
     fn poll(&mut self) -> Verdict {
-        self.track_overdraft();
         if !self.admission.is_strained() {
             return Ok(());
         }
         for output in self.admission.poll(self.now) {
-            let (victim, measure) = match output {
+            let victim = match output {
                 AdmissionOutput::Granted(position) => {
                     let waiting = self.clients[position].connection.waiting.take();
                     self.on_granted(position, waiting.expect("it has waited").1)?;
                     continue;
                 }
-                AdmissionOutput::Refused(position) => {
-                    self.check_revocation(position)?;
-                    (position, Measure::End)
-                }
+                AdmissionOutput::Refused(position) => position,
                 AdmissionOutput::Evict(it) => {
-                    self.check_eviction(it.handle, it.measure == Measure::Drain, it.cause)?;
-                    (it.handle, it.measure)
+                    self.check_eviction(it.handle, it.cause)?;
+                    it.handle
                 }
             };
-            let connection = &mut self.clients[victim].connection;
-            self.owed_ticks.clear();
-            let rest = connection.base * usize::from(measure == Measure::End);
-            (connection.is_leaving, connection.rest) = (true, Some(rest));
+            self.clients[victim].connection.is_leaving = true;
         }
         Ok(())
     }
