@@ -92,13 +92,18 @@ impl Entry {
     /// [`Config`](crate::Config). It is the same on every member.
     #[must_use]
     pub fn weight(&self) -> usize {
-        /// Ids, stamp, lengths and tags.
-        const FIXED: usize = 64;
-        FIXED + self.payload.weight()
+        self.payload.entry_weight()
     }
 }
 
 impl Payload {
+    /// The [`Entry::weight`] of an entry that carries it.
+    pub(crate) fn entry_weight(&self) -> usize {
+        /// Ids, stamp, lengths and tags.
+        const FIXED: usize = 64;
+        FIXED + self.weight()
+    }
+
     fn weight(&self) -> usize {
         match self {
             Self::Empty | Self::Expire { .. } | Self::Renew { .. } => 0,

@@ -611,7 +611,9 @@ impl Raft {
             // Without acknowledgements, the leader's window fills and it stops sending.
             persisted
         } else if let Some(rate) = self.checkpoint_rate.filter(|_| !self.is_leader()) {
-            self.last_paced(now, persisted, rate)
+            // Holding back a committed entry would not slow the leader down, but only make this
+            // member lag, and send its clients away.
+            self.last_paced(now, persisted.max(self.committed), rate)
         } else {
             self.log.last().index
         };

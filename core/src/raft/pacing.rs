@@ -102,9 +102,9 @@ impl Raft {
         origin: Origin,
         payload: &Payload,
     ) -> Option<Instant> {
-        let Payload::Command(command) = payload else {
+        if !matches!(payload, Payload::Command(_)) {
             return None;
-        };
+        }
         let own_rate = self.checkpoint_rate.filter(|_| self.is_leader());
         let peer_rate = self.catch_up_rate(now);
         let Some(rate) = own_rate.into_iter().chain(peer_rate).min() else {
@@ -123,7 +123,7 @@ impl Raft {
         pacer.drain(now, rate);
         pacer.drop_old_slots(now, self.config.election_timeout);
         let known = pacer.slots.get(&origin).copied();
-        let slot = known.unwrap_or_else(|| pacer.take_slot(command.weight(), now + wait_max));
+        let slot = known.unwrap_or_else(|| pacer.take_slot(payload.entry_weight(), now + wait_max));
         if now >= slot.latest {
             // Otherwise the queue would grow for as long as the clients outrun the rate.
             pacer.drained = pacer.drained.max(slot.position);
@@ -141,24 +141,22 @@ impl Raft {
         Some(now + (wait - interval).clamp(interval / 16, interval))
     }
 
-    /// The last entry that a follower may write now, to keep to `rate`.
-    pub(super) fn last_paced(&mut self, now: Instant, persisted: Index, rate: u64) -> Index {
+    /// The last entry that a follower may write now, so that those after `due` keep to `rate`.
+    pub(super) fn last_paced(&mut self, now: Instant, due: Index, rate: u64) -> Index {
         let (interval, next) = (self.config.heartbeat_interval, self.pacer.next_log_write);
-        if let Some(wait) = next
-            .since(now)
-            .checked_sub(interval)
-            .filter(|it| !it.is_zero())
-        {
+        // A leader that is slow too sends bursts, of writes that can wait no longer.
+        let wait = (next.since(now)).saturating_sub(2 * self.config.election_timeout);
+        if !wait.is_zero() {
             self.timers.set(Timer::Pace, now + wait);
-            return persisted;
+            return due;
         }
         let (mut limits, bytes) = (self.batch_limits(), u128::from(rate) * interval.as_millis());
         limits.bytes_max = limits
             .bytes_max
             .min((bytes / 1_000).try_into().unwrap_or(usize::MAX));
-        let batch = self.log.slice(persisted, self.log.last().index, limits);
-        let through = batch.last().map_or(persisted, |it| it.id.index);
-        let spacing = time_for(self.log.weight(persisted, through), rate);
+        let batch = self.log.slice(due, self.log.last().index, limits);
+        let through = batch.last().map_or(due, |it| it.id.index);
+        let spacing = time_for(self.log.weight(due, through), rate);
         self.pacer.next_log_write = next.max(now) + spacing.min(self.config.election_timeout);
         through
     }

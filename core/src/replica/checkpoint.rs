@@ -210,8 +210,12 @@ impl Schedule {
         (self.paced_backlog, self.is_saturated) = (backlog, true);
         // These bytes make up the next checkpoint, beside which writes need room too. A follower
         // takes more, so that it keeps up with a leader whose checkpoints are about as slow.
-        let next_max = backlog_max / 8 * if is_leader { 3 } else { 4 };
-        let share = next_max.saturating_sub(self.bytes).clamp(room / 3, room);
+        let (next_max, share_min) = if is_leader {
+            (backlog_max / 8 * 3, room / 8)
+        } else {
+            (backlog_max / 2, room / 2)
+        };
+        let share = next_max.saturating_sub(self.bytes).clamp(share_min, room);
         Some(estimate.rate_for(share))
     }
 
@@ -355,8 +359,8 @@ mod tests {
         schedule.applied(seconds(10), 8_000);
         assert_eq!(rate(&mut schedule, 10), None);
         schedule.applied(seconds(10), 800);
-        // A third of the room lasts for the remaining 30 s, and a margin of 10 s.
-        assert_eq!(rate(&mut schedule, 10), Some(60));
+        // An eighth of the room lasts for the remaining 30 s, and a margin of 10 s.
+        assert_eq!(rate(&mut schedule, 10), Some(22));
         assert_eq!(rate(&mut schedule, 16), None);
         schedule.on_progress(seconds(20), 2, 4);
         assert!(rate(&mut schedule, 20).is_some());
