@@ -46,6 +46,11 @@ pub struct Thresholds {
     pub matched_rows_max: usize,
     /// A history slice gets an index by key once watches have scanned it this many times.
     pub scans_per_index: u64,
+    /// The most slices that one search covers for lagging watches.
+    pub searched_slices_max: usize,
+    /// The memory in which a read of the past remembers the keys that did not exist then. A queue
+    /// can have any number of them. Beyond this, their later changes only cost loading slices.
+    pub absent_key_bytes_max: u64,
     /// Records that a backup takes from its snapshot at a time.
     pub backup_batch: usize,
     /// The most keepalives in one log entry.
@@ -105,6 +110,8 @@ impl Default for Thresholds {
             offer_backlog_max: 65_536,
             matched_rows_max: 256,
             scans_per_index: 8,
+            searched_slices_max: 2048,
+            absent_key_bytes_max: 1 << 20,
             backup_batch: 256,
             keepalive_batch_max: 1024,
             keepalive_interval: Duration::from_millis(10),
@@ -132,6 +139,7 @@ impl Thresholds {
         for size in [
             &mut self.comparisons_per_unit,
             &mut self.orphans_per_step,
+            &mut self.searched_slices_max,
             &mut self.backup_batch,
             &mut self.keepalive_batch_max,
             &mut self.forward_bytes_per_timeout,

@@ -32,7 +32,7 @@
 //!
 //! Runs and faults:
 //!
-//! * An ID such as D11 or R10 names a fault in [`faults`] or a property in `docs/simulation.md`. A
+//! * An ID such as D11 or R10 names a fault in [`faults`] or a property in `promises.txt`. A
 //!   checker whose description cites a property fails with a violation of it.
 //! * *True time* is the simulator's global virtual time (`now`). Members see only their own
 //!   drifting clocks (`local`). `timeout_max` is the longest election timeout.

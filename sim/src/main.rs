@@ -8,10 +8,6 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-#[cfg(feature = "mimalloc")]
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
     let mut out = io::stdout().lock();
     match cli::execute(&mut out, cli::Arguments::parse().command) {

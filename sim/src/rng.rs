@@ -153,6 +153,12 @@ impl Draw {
         &choices[self.index(choices.len())]
     }
 
+    /// One of the last three `items`, unless there is none.
+    pub(crate) fn recent<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+        let recent = &items[items.len().saturating_sub(3)..];
+        (!recent.is_empty()).then(|| self.pick(recent).clone())
+    }
+
     /// An index into `weights`, with a probability proportional to its weight.
     ///
     /// # Panics

@@ -7,9 +7,6 @@ use super::watch_set::StreamLimits;
 use crate::ids::V3Revision;
 use crate::store::v3::Batch;
 
-/// Batches are combined up to this much credit, which is far below any client's message limit.
-const COMBINED_BYTES_MAX: u32 = 64 << 10;
-
 /// The fields of a create request besides the filter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchOptions {
@@ -97,6 +94,7 @@ pub(super) struct Responses {
     joinable: BTreeMap<i64, usize>,
     credit: usize,
     credit_max: usize,
+    combined_max: u32,
     /// Whether only small batches were queued since the queue was last empty. After any other
     /// response, the queue should be sent instead of waiting for more events.
     may_combine: bool,
@@ -109,6 +107,7 @@ impl Responses {
             joinable: BTreeMap::new(),
             credit: 0,
             credit_max: limits.credit_bytes as usize,
+            combined_max: limits.combined_bytes_max,
             may_combine: true,
         }
     }
@@ -137,12 +136,12 @@ impl Responses {
     /// Appends `next` to the watch's queued batch if the two are small enough, or else queues it.
     pub(super) fn push_events(&mut self, id: i64, options: WatchOptions, next: Batch) {
         self.credit += next.credit() as usize;
-        self.may_combine &= next.credit() <= COMBINED_BYTES_MAX;
+        self.may_combine &= next.credit() <= self.combined_max;
         let end = self.queue.len();
         let position = self.joinable.entry(id).or_insert(end);
         match self.queue.get_mut(*position) {
             Some(WatchResponse::Events { batch, .. })
-                if batch.credit().saturating_add(next.credit()) <= COMBINED_BYTES_MAX =>
+                if batch.credit().saturating_add(next.credit()) <= self.combined_max =>
             {
                 batch.append(next);
             }

@@ -68,6 +68,8 @@ pub struct StreamLimits {
     pub credit_bytes: u32,
     /// With this many unread updates, a stream gets no new watches or periodic progress.
     pub unread_max: usize,
+    /// Batches are combined up to this much credit, which is far below any client's message limit.
+    pub combined_bytes_max: u32,
 }
 
 impl Default for StreamLimits {
@@ -75,6 +77,7 @@ impl Default for StreamLimits {
         Self {
             credit_bytes: 1 << 20,
             unread_max: 1 << 16,
+            combined_bytes_max: 64 << 10,
         }
     }
 }

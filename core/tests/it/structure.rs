@@ -203,8 +203,9 @@ fn cited_documents_are_in_the_repository() {
 /// Each guarantee cites simulator properties as `<sup>ID</sup>`, or a test in a footnote.
 #[test]
 fn guarantees_name_properties_and_tests_that_exist() {
-    let read = |name| fs::read_to_string(root().join("docs").join(name)).expect("a page");
-    let (page, simulation) = (read("guarantees.md"), read("simulation.md"));
+    let read = |path| fs::read_to_string(root().join(path)).expect("a file");
+    let page = read("docs/guarantees.md");
+    let promises = read("sim/src/check/promises.txt");
     let sources: Vec<_> = sources().collect();
     let occurs_in = |directory: &str, text: &str| {
         let mut files = sources
@@ -212,8 +213,10 @@ fn guarantees_name_properties_and_tests_that_exist() {
             .filter(|(path, _)| path.starts_with(root().join(directory)));
         files.any(|(_, source)| source.contains(text))
     };
-    let rows = simulation.lines().filter_map(|line| line.split('|').nth(1));
-    let listed: BTreeSet<_> = rows.flat_map(|ids| ids.split(',')).map(str::trim).collect();
+    let listed: BTreeSet<_> = promises
+        .lines()
+        .flat_map(|it| it.split(' ').next())
+        .collect();
     let tags = page
         .split("<sup>")
         .skip(1)
@@ -221,7 +224,7 @@ fn guarantees_name_properties_and_tests_that_exist() {
     let ids: BTreeSet<_> = tags.flat_map(str::split_whitespace).collect();
     assert!(ids.len() > 40, "only {ids:?} are named");
     for id in ids {
-        assert!(listed.contains(id), "simulation.md does not list {id}");
+        assert!(listed.contains(id), "promises.txt does not list {id}");
         assert!(
             occurs_in("sim/src", &format!("\"{id}\"")),
             "no checker reports {id}"

@@ -36,9 +36,6 @@ pub const BYTES_DEFAULT: u64 = 1 << 30;
 
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
-/// A read ends with the first batch beyond this size.
-const PAGE_BYTES: usize = 4 << 20;
-
 /// The log takes at most a quarter of the space that would be free without it.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
@@ -246,10 +243,11 @@ impl BackupLog {
         self.write(&mut files, is_low_on_space, false);
         let started_segments = files.list.partition_point(|it| it.after <= index);
         let (mut page, mut last) = (Vec::new(), index);
+        let page_bytes = self.disk.limits().backup_page_bytes;
         for segment in files.list.range(started_segments.checked_sub(1)?..) {
             // A corrupt batch in the previous segment leaves a gap, which ends the page.
             let has_gap = segment.after > last;
-            if has_gap || page.len() >= PAGE_BYTES {
+            if has_gap || page.len() >= page_bytes {
                 break;
             }
             let Ok(bytes) = self.disk.read(&files.path(segment.after)) else {
@@ -259,7 +257,7 @@ impl BackupLog {
             for frame in unread.take_while(Frame::is_intact) {
                 page.extend_from_slice(frame.bytes);
                 last = frame.last;
-                if page.len() >= PAGE_BYTES {
+                if page.len() >= page_bytes {
                     break;
                 }
             }

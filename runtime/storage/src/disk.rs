@@ -160,6 +160,10 @@ pub struct Limits {
     pub collection_batch_bytes: u64,
     /// The most rows that one step of a collection marks, or that a snapshot reads at a time.
     pub step_rows: usize,
+    /// The most values that a request reads between two checks of whether it is still wanted.
+    pub read_batch_values: usize,
+    /// A read of the backup's log ends with the first batch beyond this size.
+    pub backup_page_bytes: usize,
     /// The most bytes of rows held in memory while moving old rows' large values to value files.
     pub pack_step_bytes: usize,
     /// WAL segments of at least this size are zero-filled ahead of time, in the background.
@@ -198,6 +202,8 @@ impl Default for Limits {
             key_scan_bytes: 4 << 20,
             collection_batch_bytes: 32 << 20,
             step_rows: 256,
+            read_batch_values: 4096,
+            backup_page_bytes: 4 << 20,
             pack_step_bytes: 32 << 20,
             prefill_bytes_min: 1 << 20,
             surveyed_bytes_max: 16 << 20,

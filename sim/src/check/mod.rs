@@ -1,4 +1,4 @@
-//! Checkers for the properties listed in `docs/simulation.md`.
+//! Checkers for the properties in `promises.txt`. `docs/simulation.md` explains each family.
 //!
 //! | Folder | Promise |
 //! |---|---|
@@ -14,6 +14,9 @@
 //!
 //! `model` and `ledger` are the references to compare with, and `hooks` runs the rules.
 //!
+//! State a new property by what clients see if you can, as [`blackbox`] and `progress::service` do.
+//! A check that repeats a formula of the product must be rewritten with it.
+//!
 //! Each family of properties has one file, containing:
 //!
 //! * **Checkers**, which take plain data and return a [`Violation`] with the property's ID.
@@ -21,7 +24,7 @@
 //!   [`ledger`]. The file's `RULES` table says when each rule runs, such as after each commit.
 //! * **Tests**, with one history that violates the property and one that is just legal.
 //!
-//! Each ID also has a sentence in `promises.txt`, with which the report of a failure begins.
+//! Each ID has a sentence in `promises.txt`, with which the report of a failure begins.
 //!
 //! `progress::liveness::check_no_pending_writes` is an example. State between steps lives in
 //! `Checks`. The [`world`](crate::world) calls some checkers directly, and itself reports
@@ -57,11 +60,12 @@ mod violation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::raft::{Configuration, Entry, Raft};
+use quorate_core::raft::{Configuration, Entry, Payload, Raft};
 use quorate_core::replica::{Impairment, Input};
-use quorate_core::store::Value;
+use quorate_core::store::backup::RESTORED_AT;
+use quorate_core::store::{Header, Value};
 use quorate_core::{
-    Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Term, V2Index,
+    ClusterTime, Config, HardState, Index, LogId, NodeId, Queues, Replica, RequestId, Term, V2Index,
 };
 
 pub(crate) use decisions::{failover_of, failover_of_input};
@@ -70,14 +74,14 @@ pub(crate) use hooks::observe::without_backlog;
 pub(crate) use testing::id_of;
 pub use violation::{Verdict, Violation, ensure};
 
-use crate::check::ledger::Ledger;
+use crate::check::ledger::{Committed, Ledger};
 use crate::check::model::{Model, OperationCounts};
 use crate::env::clock::Time;
 use consistency::events::Events;
 use consistency::linearizability::ClientHistory;
 use consistency::state::{RetainedHistory, States};
 use consistency::watch::Streams;
-use expiry::ttl::{LeaderProgress, Outages, ResponseTimes, check_expiry_under_churn};
+use expiry::ttl::{Outages, ResponseTimes, check_expiry_under_churn};
 use limits::maintenance::Maintenance;
 use limits::queues::may_refuse;
 use limits::space::WalUsage;
@@ -126,9 +130,7 @@ pub(crate) struct Checks {
     windows: AppendWindows,
     outages: Outages,
     ttl_periods: expiry::cluster_time::TtlPeriods,
-    grace: expiry::grace::State,
     response_times: ResponseTimes,
-    leader_progress: Vec<LeaderProgress>,
     /// By node index. A restart resets the node's record.
     records: Vec<NodeRecord>,
     machines: Vec<Machine>,
@@ -174,8 +176,8 @@ struct NodeRecord {
     snapshot_targets: BTreeSet<NodeId>,
     /// The largest size of its state at the start of such a transfer.
     snapshot_bytes: u64,
-    time: expiry::cluster_time::Member,
-    grace: expiry::grace::Member,
+    /// The header of its last response.
+    last_header: Option<Header>,
     read_quorum: raft::read_quorum::Member,
     failover: progress::failover::Member,
     late_round: progress::late_rounds::Member,
@@ -257,9 +259,7 @@ impl Checks {
             windows: AppendWindows::default(),
             outages: Outages::new(node_count),
             ttl_periods: expiry::cluster_time::TtlPeriods::default(),
-            grace: expiry::grace::State::default(),
             response_times: ResponseTimes::default(),
-            leader_progress: Vec::new(),
             records: vec![NodeRecord::default(); node_count],
             machines: vec![Machine::default(); node_count],
             config,
@@ -270,6 +270,23 @@ impl Checks {
             clock_resolution,
             renewal_window,
         }
+    }
+
+    /// Records that all members begin with a store that was restored for a move. It stands at a
+    /// first entry that no log has ever held.
+    pub(crate) fn on_restored_for_move(&mut self) {
+        self.ledger.push(Committed {
+            id: RESTORED_AT,
+            chain: 0,
+            stamp: ClusterTime::ZERO,
+            payload: Payload::Empty,
+            stamped: Time(0),
+            committed_in: RESTORED_AT.term,
+            committed: Time(0),
+        });
+        self.model.restore_for_move();
+        self.ttl_periods.on_commit(&self.model);
+        (0..self.ids.len()).for_each(|it| self.on_snapshot_installed(it, RESTORED_AT));
     }
 
     /// Disables counters and timestamps, so that an exhaustive search can merge equivalent states.

@@ -5,7 +5,7 @@ use std::fmt;
 /// A property that does not hold, and the facts in conflict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The property's ID, as listed in `docs/simulation.md`.
+    /// The property's ID, as listed in `promises.txt`.
     pub id: &'static str,
     /// The indexes of the nodes involved.
     pub nodes: Vec<usize>,

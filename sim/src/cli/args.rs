@@ -112,7 +112,7 @@ pub(crate) struct SweepArgs {
     /// Stop at the first failure.
     #[arg(long)]
     pub fail_fast: bool,
-    /// Use only this profile [default: 60% swarm, 20% churn, the other profiles in turn].
+    /// Use only this profile [default: 50% swarm, 20% churn, 10% calm, the others in turn].
     /// `v3-PROFILE` adds v3 clients to one profile, and `v3` to all of the default mix.
     #[arg(long)]
     pub profile: Option<String>,

@@ -14,18 +14,15 @@ use crate::rng::Draw;
 /// checkpoints, or a dozen of the largest requests.
 pub(crate) const BACKLOG_BYTES: usize = 64 << 10;
 
-/// The longest that a call may take.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+/// The longest that a call or an event may take, and the same beside slow checkpoints, which is the
+/// server's timeout.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+const PACED_WAIT_MAX: Duration = Duration::from_secs(7);
 
 /// Clients begin once the cluster has had the time to elect its first leader.
 pub(crate) const WARM_UP: Duration = Duration::from_secs(6);
 
-/// The TTL of a holder's lease, and the pause between its keepalives.
-pub(crate) const HELD_TTL: i64 = 10;
-pub(crate) const RENEWAL_PAUSE: Duration = Duration::from_secs(2);
-
-const TROUBLE: [Fault; 12] = [
-    Fault::SLOW_CHECKPOINT,
+const TROUBLE: [Fault; 11] = [
     Fault::TRANSFER_LEADERSHIP,
     Fault::SHUTDOWN,
     Fault::PRIORITIES,
@@ -40,11 +37,15 @@ const TROUBLE: [Fault; 12] = [
 ];
 
 impl Options {
-    /// The slowest checkpoint that no client should notice. At its rate, the disk writes a request
-    /// of 1 KiB for each client in half of the time that a call may take.
-    pub(crate) fn checkpoint_time_max(&self) -> Duration {
-        let rounds = BACKLOG_BYTES as f64 / (self.clients << 10) as f64;
-        (WAIT_MAX / 2).mul_f64(rounds)
+    /// The bytes of log that a slow checkpoint saves in a second. It is the same on all members,
+    /// since one that is slower than the others must step aside. The slowest takes up to 4 s for
+    /// the largest request of each client, because no pacing could serve more within the timeout,
+    /// and at most 8 s for the whole backlog.
+    pub(crate) fn checkpoint_rate(&self) -> u64 {
+        let has_large = self.intensities.is_enabled(Fault::LARGE_REQUEST);
+        let per_client = if has_large { 1_024 } else { 340 };
+        let slowest = (self.clients * per_client).max(BACKLOG_BYTES / 8);
+        (slowest as u64) << (self.run.seed % 3)
     }
 
     pub(super) fn make_calm(&mut self, draw: &mut Draw) {
@@ -59,21 +60,29 @@ impl Options {
             checkpoint_bytes: BACKLOG_BYTES / 4,
             ..self.config.clone()
         };
-        let production = Settings::default();
-        // A forwarded write has a known outcome only while its response is kept.
-        self.settings.request_age = production.request_age;
-        self.settings.requests_max = production.requests_max;
-        self.settings.request_bytes_max = production.request_bytes_max;
+        self.settings = Settings {
+            slice_bytes: self.settings.slice_bytes,
+            ..Settings::default()
+        };
         self.members = *draw.pick(&[1, 3, 3, 3, 5]);
-        self.clients = *draw.pick(&[6, 12, 48]);
-        // With the shortest, the clients are limited only by the cluster.
-        self.think = Duration::from_millis(*draw.pick(&[2, 100, 100, 1_000]));
+        self.has_move = self.run.has_v3 && draw.percent(40);
+        // With the shortest pause, the clients are limited only by the cluster. A move takes half
+        // a minute, which would then be too many steps.
+        let (clients, millis) = match self.has_move {
+            true => *draw.pick(&[(8, 300), (14, 1_000)]),
+            false => *draw.pick(&[(8, 2), (8, 100), (14, 300), (48, 2), (48, 1_000)]),
+        };
+        (self.clients, self.think) = (clients, Duration::from_millis(millis));
         self.operations = draw.between(600, 2_000);
         self.client_timeout = WAIT_MAX;
         self.use_only_faults(&[(Fault::ANY_NODE, 100)]);
         for fault in TROUBLE {
             let (is_enabled, intensity) = (draw.percent(70), draw.between(30, 100));
             self.set_intensity(fault, if is_enabled { intensity } else { 0 });
+        }
+        if draw.percent(50) {
+            self.set_intensity(Fault::SLOW_CHECKPOINT, 100);
+            self.client_timeout = PACED_WAIT_MAX;
         }
     }
 }

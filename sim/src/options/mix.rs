@@ -71,6 +71,8 @@ pub struct Mix {
     pub named: u64,
     /// The percentage of operations that come in a burst.
     pub bursts: u64,
+    /// The percentage of keys, ranges and leases that a client takes from its recent requests.
+    pub repeats: u64,
     ttl_max: Duration,
     /// Whether TTLs come from a small set, so that many are equal.
     equal_ttls: bool,
@@ -118,7 +120,8 @@ impl Mix {
             | Profile::Rot
             | Profile::SyncError
             | Profile::Beyond
-            | Profile::Calm => {}
+            | Profile::Calm
+            | Profile::SmallKeys => {}
         }
         Self {
             weights,
@@ -127,6 +130,7 @@ impl Mix {
             bursts: *draw.pick(&[0, 10, 50]),
             ttl_max,
             equal_ttls: draw.percent(50),
+            repeats: *draw.pick(&[0, 30, 60, 80]),
         }
     }
 
@@ -179,8 +183,8 @@ impl fmt::Display for Mix {
         }
         write!(
             f,
-            "keys={} with-id={}% ttl<={:?}",
-            self.keys, self.named, self.ttl_max
+            "keys={} with-id={}% repeats={}% ttl<={:?}",
+            self.keys, self.named, self.repeats, self.ttl_max
         )
     }
 }

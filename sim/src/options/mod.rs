@@ -1,9 +1,9 @@
 //! Derives the parameters of a simulation run from its profile and its seed.
 //!
 //! In a *mixed* run, whose name has the prefix `v3-`, every second client uses the v3 API, on the
-//! v2 clients' keys and others. These runs add restricted clients, and skip the black-box checker,
-//! which knows only v2. Their write transactions read past revisions only if the run reaches no
-//! history limit, because the model cannot predict whether such a limit fails the transaction.
+//! v2 clients' keys and others. These runs add restricted clients, and have the black-box checker
+//! of v3 instead of that of v2. Their write transactions read past revisions only if the run reaches
+//! no history limit, because the model cannot predict whether such a limit fails the transaction.
 
 pub(crate) mod calm;
 pub(crate) mod mix;
@@ -71,12 +71,13 @@ pub enum Profile {
     Beyond,
     /// Only trouble that no client should notice, so no call may fail or wait long.
     Calm,
+    /// A member is filled with small keys, and must stay within its memory when they are deleted.
+    SmallKeys,
 }
 
 impl Profile {
-    /// Every variant.
-    pub const ALL: [Self; 17] = [
-        Self::Swarm,
+    /// The profiles that prefer one area of faults each.
+    pub const FOCUSED: [Self; 15] = [
         Self::Figure8,
         Self::TtlStorm,
         Self::WatchChurn,
@@ -92,8 +93,13 @@ impl Profile {
         Self::Rot,
         Self::SyncError,
         Self::Beyond,
-        Self::Calm,
     ];
+
+    fn all() -> impl Iterator<Item = Self> {
+        [Self::Swarm, Self::Calm, Self::SmallKeys]
+            .into_iter()
+            .chain(Self::FOCUSED)
+    }
 
     const fn name(self) -> &'static str {
         match self {
@@ -114,6 +120,7 @@ impl Profile {
             Self::SyncError => "sync-error",
             Self::Beyond => "beyond",
             Self::Calm => "calm",
+            Self::SmallKeys => "small-keys",
         }
     }
 }
@@ -128,11 +135,10 @@ impl FromStr for Profile {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        Self::ALL
-            .into_iter()
+        Self::all()
             .find(|profile| profile.name() == text)
             .ok_or_else(|| {
-                let names = Self::ALL.map(Self::name);
+                let names = Vec::from_iter(Self::all().map(Self::name));
                 format!(
                     "unknown profile `{text}`; expected one of {}, churn",
                     names.join(", ")
@@ -256,6 +262,19 @@ pub struct Options {
     pub simulates_bootstrap: bool,
     /// The percentage of corruptions that hit where a log was last overwritten.
     pub overwrite_corruption_percent: u64,
+    /// Whether the cluster begins as the copy in a move from etcd.
+    pub has_move: bool,
+}
+
+/// What a client does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    V2,
+    V3,
+    /// It keeps a lease alive for a while, and then waits for its end.
+    Holder,
+    /// It switches a move back and forth, and finishes it.
+    Mover,
 }
 
 impl Options {
@@ -271,6 +290,7 @@ impl Options {
         let stream = match run.profile {
             _ if run.has_churn => 16,
             Profile::Calm => 17,
+            Profile::SmallKeys => 18,
             other => other as usize,
         };
         // One stream per `topic`, so that a new parameter does not change the others of a seed.
@@ -301,6 +321,7 @@ impl Options {
             power_cut_gap: size.between(4, 14),
             simulates_bootstrap: true,
             overwrite_corruption_percent: 0,
+            has_move: false,
             config,
         };
         let mut large = draw(9);
@@ -355,14 +376,22 @@ impl Options {
         self.run.profile == Profile::Calm
     }
 
-    /// Whether a client does nothing but keep a lease alive.
-    pub(crate) fn holds_lease(&self, client: usize) -> bool {
-        self.is_calm() && self.uses_v3(client) && client < 4
+    /// The extra client that probes the cluster counts as one of v2.
+    pub(crate) fn role(&self, client: usize) -> Role {
+        match client {
+            _ if !self.run.has_v3 || client >= self.clients => Role::V2,
+            0 | 1 if self.is_calm() => Role::Holder,
+            2 if self.has_move => Role::Mover,
+            _ if client.is_multiple_of(2) => Role::V3,
+            _ => Role::V2,
+        }
     }
 
-    /// Whether a client uses the v3 API. The extra client that probes the cluster never does.
-    pub(crate) fn uses_v3(&self, client: usize) -> bool {
-        self.run.has_v3 && client < self.clients && client.is_multiple_of(2)
+    /// Whether a watch can follow all revisions from an empty store on, as the black-box checker of
+    /// v3 needs. The clients then skip no revisions, and compact only old ones.
+    pub(crate) fn is_watched(&self) -> bool {
+        let is_chosen = self.is_calm() || !self.run.seed.is_multiple_of(3);
+        is_chosen && self.keeps_history() && !self.enables(Fault::UPGRADE)
     }
 
     /// Whether this is a mixed run that stays within the replicated history limits.
@@ -576,7 +605,7 @@ mod tests {
 
     #[test]
     fn run_names_round_trip() {
-        for profile in Profile::ALL {
+        for profile in Profile::all() {
             let run = Run::new(profile, 7);
             assert_eq!(run.to_string().parse(), Ok(run));
             assert_eq!(run.with_v3().to_string(), format!("v3-{run}"));

@@ -202,29 +202,19 @@ impl Selection {
     }
 }
 
-/// The run for a seed of the default sweep. One in five has churn, and five in seven have v3
-/// clients.
+/// The run for a seed of the default sweep. Of ten seeds, five take `swarm`, two have churn, two
+/// take the next of the focused profiles in turn, and one is calm. Five in seven have v3 clients.
 #[must_use]
 pub fn default_run(seed: u64) -> Run {
-    let run = match seed % 5 {
-        3 => Run::churn(seed),
-        _ => Run::new(default_profile(seed), seed),
+    let focused = Profile::FOCUSED;
+    let round = usize::try_from(seed / 5 % focused.len() as u64).expect("it is below a length");
+    let run = match seed % 10 {
+        3 | 8 => Run::churn(seed),
+        4 | 9 => Run::new(focused[round], seed),
+        2 => Run::new(Profile::Calm, seed),
+        _ => Run::new(Profile::Swarm, seed),
     };
     if seed % 7 < 5 { run.with_v3() } else { run }
-}
-
-/// The profile for a seed of the default sweep, apart from churn. Every fifth seed takes the next
-/// of the focused profiles in turn, and the others take `swarm`. None takes `calm`, in which the
-/// pacing of writes beside a slow checkpoint still fails calls.
-#[must_use]
-pub(crate) fn default_profile(seed: u64) -> Profile {
-    let [Profile::Swarm, focused_profiles @ .., Profile::Calm] = Profile::ALL else {
-        unreachable!("the profiles have this order");
-    };
-    match (seed % 5, usize::try_from(seed / 5)) {
-        (4, Ok(round)) => focused_profiles[round % focused_profiles.len()],
-        (_, _) => Profile::Swarm,
-    }
 }
 
 #[cfg(test)]

@@ -15,10 +15,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::check::consistency::linearizability::Invocation;
 use crate::check::v3::request::Access;
+use crate::env::clock::Time;
 use crate::faults::kind::{Fault, Intensities};
 use crate::faults::schedule::FaultSite;
-use crate::options::Options;
+use crate::options::{Options, Role};
 use crate::rng::{Draw, Purpose, Seed};
+use crate::workload::roles::{self, Holder};
 use crate::workload::{Memory, PlannedRequest, contend, generate, v3};
 
 /// The open watches of one client. Opening another closes the oldest.
@@ -43,6 +45,8 @@ pub struct Client {
     /// What it has seen.
     pub memory: Memory,
     pub(crate) v3: v3::Memory,
+    role: Role,
+    holder: Holder,
     sequence: u64,
     /// How often it has died (K4).
     deaths: u64,
@@ -161,6 +165,7 @@ impl Attempt {
 /// A client's stream of events. When its watch breaks, a new watch resumes it.
 #[derive(Clone, Debug)]
 pub struct Stream {
+    pub(crate) kind: StreamKind,
     /// The keys watched.
     pub filter: Filter,
     /// The index at which to resume, or `None` to start from now.
@@ -169,6 +174,8 @@ pub struct Stream {
     pub once: bool,
     /// How often it was opened.
     pub opened: u64,
+    /// When that last happened.
+    pub(crate) opened_at: Time,
     /// The watch that is open now, and its node's index.
     pub open: Option<(WatchId, usize)>,
     /// The remaining credit in events.
@@ -179,7 +186,34 @@ pub struct Stream {
     pub early: u32,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StreamKind {
+    V2,
+    V3,
+    /// A v3 watch of all keys with their previous values, for the black-box checker.
+    Observer,
+}
+
 impl Stream {
+    /// A stream of all keys from `next` on, which grants `credit` events at a time without a pause.
+    fn of_all_keys(kind: StreamKind, next: V2Index, credit: u32) -> Self {
+        Self {
+            kind,
+            filter: Filter {
+                path: Path::root(),
+                recursive: true,
+            },
+            next: Some(next),
+            once: false,
+            opened: 0,
+            opened_at: Time(0),
+            open: None,
+            credit: 0,
+            pace: (credit, Duration::ZERO),
+            early: 0,
+        }
+    }
+
     pub(crate) const fn credit_per_grant(&self) -> u32 {
         self.pace.0
     }
@@ -213,6 +247,8 @@ impl Client {
             streams: BTreeMap::new(),
             memory: Memory::default(),
             v3: v3::Memory::default(),
+            role: options.role(number),
+            holder: Holder::default(),
             sequence: 0,
             deaths: 0,
             favourite: number % options.members,
@@ -238,16 +274,18 @@ impl Client {
             .percent(intensities.scale(Fault::LARGE_REQUEST, 20))
             .then(|| variation.index(4_000));
         let tag = format!("{client}.{number}");
-        let request = if options.holds_lease(self.number) {
-            self.v3.hold_lease(tag)
-        } else if options.uses_v3(self.number) {
+        let move_state = self.memory.move_state;
+        let request = if self.role == Role::Holder {
+            (self.holder).next(self.v3.lease, move_state, tag, &mut draw)
+        } else if let (Role::Mover, Some(state)) = (self.role, move_state) {
+            roles::step_move(state, self.memory.authorized, &mut draw)
+        } else if self.role != Role::V2 {
             let mut generator = v3::Generator {
                 paths,
                 memory: &mut self.v3,
                 tag,
                 padding: padding.unwrap_or(0),
-                keeps_history: options.keeps_history(),
-                purges: options.purges(),
+                options,
                 draw: &mut draw,
             };
             // This stream is the same for every client and operation of the run.
@@ -261,7 +299,7 @@ impl Client {
                 paths,
                 client,
                 number,
-                &self.memory,
+                &mut self.memory,
                 id,
                 &mut draw,
             );
@@ -305,8 +343,9 @@ impl Client {
         if draw.one_in(30) {
             super::boundaries::apply(request, draw);
         }
-        // The black-box checker, which runs without v3 clients, does not know this operation.
+        // The black-box checkers do not know this operation.
         if options.run.has_v3
+            && !options.is_watched()
             && draw.one_in(300)
             && let PlannedRequest::Write(command) = request
         {
@@ -334,15 +373,17 @@ impl Client {
                 since,
                 once,
             } => {
+                let kind = match self.role {
+                    Role::V2 => StreamKind::V2,
+                    Role::V3 | Role::Holder | Role::Mover => StreamKind::V3,
+                };
                 let stream = Stream {
                     filter,
                     next: since,
                     once,
-                    opened: 0,
-                    open: None,
-                    credit: 0,
                     pace: generated.pace,
                     early: generated.early,
+                    ..Stream::of_all_keys(kind, V2Index::ZERO, 0)
                 };
                 self.streams.insert(operation, stream);
                 let closed = if self.streams.len() > STREAMS_MAX {
@@ -364,21 +405,21 @@ impl Client {
 
     /// Creates a stream for the first event from `since` on, at any key, and returns its number.
     pub(crate) fn add_history_watch(&mut self, since: V2Index) -> u64 {
+        self.add_stream(Stream {
+            once: true,
+            ..Stream::of_all_keys(StreamKind::V2, since, 1)
+        })
+    }
+
+    /// Creates a stream for all v3 revisions after `base`, and returns its number.
+    pub(crate) fn add_observer(&mut self, base: i64) -> u64 {
+        let next = V2Index(base.cast_unsigned() + 1);
+        self.add_stream(Stream::of_all_keys(StreamKind::Observer, next, 1_000))
+    }
+
+    fn add_stream(&mut self, stream: Stream) -> u64 {
         self.begun += 1;
         let number = ((self.number as u64) << 32) | self.begun;
-        let stream = Stream {
-            filter: Filter {
-                path: Path::root(),
-                recursive: true,
-            },
-            next: Some(since),
-            once: true,
-            opened: 0,
-            open: None,
-            credit: 0,
-            pace: (1, Duration::ZERO),
-            early: 0,
-        };
         self.streams.insert(number, stream);
         number
     }

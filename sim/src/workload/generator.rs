@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_core::store::v3::MoveState;
 use quorate_core::store::{
     AuthEdit, ClientRequest, Command, Compare, Consistency, Content, Filter, Operation, Path,
     Publish, Put, Query, Role, Scope, Settings, User, Value, When,
@@ -191,10 +192,14 @@ fn value_of(operation: &mut Operation) -> Option<&mut Value> {
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     seen: BTreeMap<Path, (Value, V2Index)>,
+    /// The paths of its requests, oldest first.
+    used: Vec<Path>,
     /// The highest v2 index seen.
     pub revision: V2Index,
     /// The index of the last change to users and roles that the client has seen.
     pub authorized: Index,
+    /// The state of the move at that index.
+    pub move_state: Option<MoveState>,
 }
 
 impl Memory {
@@ -253,12 +258,15 @@ pub(crate) fn generate(
     paths: &[Path],
     client: u64,
     sequence: u64,
-    memory: &Memory,
+    memory: &mut Memory,
     id: Option<ClientRequest>,
     draw: &mut Draw,
 ) -> PlannedRequest {
     let kind = mix.kind(draw);
-    let path = choose(paths, draw);
+    let recent = draw.recent(&memory.used);
+    let path =
+        (recent.filter(|_| draw.percent(mix.repeats))).unwrap_or_else(|| choose(paths, draw));
+    memory.used.push(path.clone());
     // Values are unique, so each identifies its write.
     let value = Value::from(format!("{client}.{sequence}").as_str());
     let known = memory.seen.get(&path).cloned().filter(|_| draw.percent(80));

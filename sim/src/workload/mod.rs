@@ -3,6 +3,7 @@
 mod boundaries;
 pub mod client;
 mod generator;
+pub(crate) mod roles;
 pub(crate) mod session;
 pub(crate) mod tenants;
 pub(crate) mod v3;

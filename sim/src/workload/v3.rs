@@ -1,4 +1,7 @@
 //! Generates v3 requests on the keys that the v2 clients use, and on a few that v2 cannot name.
+//!
+//! A client often returns to the keys, ranges and leases of its recent requests. That forms chains,
+//! such as a key that is deleted, created again and then meets its old lease.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +15,10 @@ use quorate_core::store::{ClientRequest, Command, Filter, Operation, Path, Value
 use quorate_core::{Index, V2Index};
 
 use super::{PlannedRequest, choose, contended_key};
-use crate::check::model::V3Response;
+use crate::check::model::{V3Response, prefix_of};
 use crate::check::v3::request::Access;
 use crate::make;
-use crate::options::calm;
+use crate::options::Options;
 use crate::rng::Draw;
 
 /// Keys that are not paths. Those with a leading zero resemble the store's internal rows.
@@ -35,7 +38,12 @@ const TXN_OPS_MAX: usize = 128;
 pub(crate) struct Memory {
     revision: i64,
     keys: BTreeMap<Value, KeyValue>,
-    lease: Option<i64>,
+    /// The last lease that it has seen alive.
+    pub(super) lease: Option<i64>,
+    /// What its requests have named, oldest first. The leases may have ended.
+    used_keys: Vec<Value>,
+    used_ranges: Vec<KeyRange>,
+    used_leases: Vec<i64>,
     next_page: Option<Range>,
     /// The last read of a past revision, for which its member may have cached a view.
     past_read: Option<Range>,
@@ -46,6 +54,12 @@ impl Memory {
         self.revision = self.revision.max(*revision);
         if let Ok(Reply::Lease { id, ttl }) = *reply {
             self.lease = (ttl > 0).then_some(id);
+            self.used_leases.push(id);
+        }
+        if let (&Request::TimeToLive { id, .. }, Ok(Reply::TimeToLive { granted: 0, .. })) =
+            (request, reply)
+        {
+            self.lease.take_if(|lease| *lease == id);
         }
         if let (Request::Renew(ids), Ok(Reply::Renewed(ttls))) = (request, reply) {
             let mut results = ids.iter().zip(ttls);
@@ -76,20 +90,6 @@ impl Memory {
         }
     }
 
-    /// The next request of a client that only keeps a lease alive.
-    pub(super) fn hold_lease(&self, tag: String) -> PlannedRequest {
-        let (id, ttl) = (0, calm::HELD_TTL);
-        let call = match self.lease {
-            Some(id) => Call::from(Request::KeepAlive(id)),
-            // The checker finds a grant in the log by its user.
-            None => Call {
-                user: Some(tag),
-                request: Request::Grant { id, ttl },
-            },
-        };
-        PlannedRequest::Write(Arc::new(make::command(Operation::V3(Box::new(call)))))
-    }
-
     fn learn_keys(&mut self, result: &OpResult) {
         match result {
             OpResult::Range { kvs, .. } => self
@@ -107,10 +107,7 @@ pub(super) struct Generator<'a> {
     pub tag: String,
     /// The extra bytes of the first value, for a large request (K8).
     pub padding: usize,
-    /// Whether the run's history limits are so high that they never drop old revisions.
-    pub keeps_history: bool,
-    /// Whether the run has purge requests, which erase old values from disk.
-    pub purges: bool,
+    pub options: &'a Options,
     pub draw: &'a mut Draw,
 }
 
@@ -133,7 +130,7 @@ const KINDS: [(u64, Kind); 16] = [
         keys: it.draw.percent(70),
     }),
     (1, |_| Request::Leases),
-    (3, |it| Request::Compact(it.revision())),
+    (3, |it| it.compact()),
     // Rounded, so that several members hash the same revision.
     (4, |it| Request::HashKv(it.revision() / 16 * 16)),
     (1, |it| it.import()),
@@ -173,7 +170,7 @@ impl Generator<'_> {
                 Request::Kv(Op::Range(page))
             } else if let Some(range) = self.similar_read() {
                 Request::Kv(Op::Range(range))
-            } else if self.purges && self.draw.one_in(25) {
+            } else if self.options.purges() && self.draw.one_in(25) {
                 Request::Purge(self.revision())
             } else if self.draw.percent(keepalive_percent) {
                 self.keepalives()
@@ -181,7 +178,10 @@ impl Generator<'_> {
                 let (_, generate) = KINDS[self.draw.weighted(&weights)];
                 generate(self)
             };
-            if request.validate(TXN_OPS_MAX).is_ok() {
+            let skips_revisions = matches!(request, Request::Import { .. });
+            if request.validate(TXN_OPS_MAX).is_ok()
+                && !(skips_revisions && self.options.is_watched())
+            {
                 break request;
             }
         };
@@ -223,20 +223,36 @@ impl Generator<'_> {
         }
     }
 
+    /// Sometimes one of the items that the client has used last.
+    fn repeat<T: Clone>(&mut self, used: fn(&Memory) -> &Vec<T>) -> Option<T> {
+        let recent = self.draw.recent(used(self.memory));
+        recent.filter(|_| self.draw.percent(self.options.mix.repeats))
+    }
+
     fn key(&mut self) -> Value {
+        if let Some(key) = self.repeat(|it| &it.used_keys) {
+            return key;
+        }
         let path = self.path();
-        match self.draw.below(24) {
+        let key = match self.draw.below(24) {
             0 | 1 => Value::new(NON_PATHS[self.draw.index(NON_PATHS.len())]),
             2 => suffixed(&path, b"//x"),
             _ => path.as_key().clone(),
-        }
+        };
+        self.memory.used_keys.push(key.clone());
+        key
     }
 
+    /// A range in `percent` of the cases, and otherwise one key.
     fn keys(&mut self, percent: u64) -> KeyRange {
         let key = self.key();
         if !self.draw.percent(percent) {
-            KeyRange::new(&key, b"")
-        } else if self.draw.one_in(4) {
+            return KeyRange::new(&key, b"");
+        }
+        if let Some(range) = self.repeat(|it| &it.used_ranges) {
+            return range;
+        }
+        let range = if self.draw.one_in(4) {
             // Half of these are inverted.
             KeyRange {
                 key,
@@ -244,7 +260,9 @@ impl Generator<'_> {
             }
         } else {
             range_around(&key, self.draw)
-        }
+        };
+        self.memory.used_ranges.push(range.clone());
+        range
     }
 
     fn value(&mut self) -> Value {
@@ -258,7 +276,13 @@ impl Generator<'_> {
         {
             return lease;
         }
-        *self.draw.pick(&LEASES)
+        self.lease_id()
+    }
+
+    /// The ID of a lease that may not exist.
+    fn lease_id(&mut self) -> i64 {
+        let recent = self.repeat(|it| &it.used_leases);
+        recent.unwrap_or_else(|| *self.draw.pick(&LEASES))
     }
 
     /// One stream's keepalives as the server submits them, or a library user's single one.
@@ -309,12 +333,16 @@ impl Generator<'_> {
     /// Writes enough keys that later ranges and deletes no longer count as small requests.
     fn bulk_put(&mut self) -> Op {
         let (parent, lease) = (self.path(), self.memory.lease.unwrap_or(0));
-        let success = (0..*self.draw.pick(&[3, 3, 8, 36])).map(|number: u8| {
+        let count_max = if self.options.is_calm() { 120 } else { 36 };
+        let success = (0..*self.draw.pick(&[3, 3, 8, count_max])).map(|number: u8| {
             let key = parent.child(number.to_string().as_bytes()).as_key().clone();
             make::v3_put(key, self.tag.as_str().into(), lease)
         });
+        let success = Vec::from_iter(success);
+        self.memory.used_ranges.push(prefix_of(&parent));
+        (self.memory.used_keys).push(parent.child(b"1").as_key().clone());
         Op::Txn(Txn {
-            success: success.collect(),
+            success,
             ..Txn::default()
         })
     }
@@ -416,7 +444,7 @@ impl Generator<'_> {
             0 if levels > 1 => it.write_txn(levels - 1),
             1 => it.delete(),
             // The model cannot predict whether a history limit fails a read of a past revision.
-            2 | 3 => Op::Range(it.range(it.keeps_history)),
+            2 | 3 => Op::Range(it.range(it.options.keeps_history())),
             _ => it.put(),
         }))
     }
@@ -440,12 +468,20 @@ impl Generator<'_> {
             id: if self.draw.one_in(3) {
                 0
             } else {
-                *self.draw.pick(&LEASES)
+                self.lease_id()
             },
             ttl: *self
                 .draw
                 .pick(&[i64::MIN, 0, 1, 1, 2, 2, 3, 3, 5, 10, 20, TTL_MAX]),
         }
+    }
+
+    fn compact(&mut self) -> Request {
+        let revision_max = match self.options.is_watched() {
+            true => self.memory.revision / 2,
+            false => i64::MAX,
+        };
+        Request::Compact(self.revision().min(revision_max))
     }
 
     fn import(&mut self) -> Request {

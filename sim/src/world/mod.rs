@@ -33,6 +33,7 @@ use std::time::Duration;
 use quorate_core::store::{ClientRequest, Operation};
 use quorate_core::wal::WalLimits;
 
+use crate::check::blackbox::v3::Recorder;
 use crate::check::consistency::linearizability::Invocation;
 use crate::check::{Checks, Verdict, Violation};
 use crate::env::clock::{CLOCK_CREATION, Clock, Time, coarsest_resolution};
@@ -229,6 +230,9 @@ impl Simulation {
         if simulation.ctx.options.power_cut_interval().is_none() {
             simulation.checks.audit_every_step();
         }
+        if simulation.ctx.options.has_move {
+            simulation.checks.on_restored_for_move();
+        }
         simulation.schedule_first_events();
         simulation
     }
@@ -246,7 +250,7 @@ impl Simulation {
             self.step()?;
             self.coverage.check_failing_mark(&self.checks)?;
         }
-        self.observations.check(&self.ctx.options, &self.checks)
+        self.observations.check(&self.ctx, &mut self.checks)
     }
 
     fn run_preludes(&mut self) -> Verdict {
@@ -265,7 +269,7 @@ impl Simulation {
             .event(self.ctx.now, trace::BOOTSTRAP, 0, stats.events);
         if self.checks.is_enabled() {
             verdict?;
-            drills::run(self.ctx.seed)?;
+            drills::run(self.ctx.seed, self.ctx.options.run.profile)?;
         }
         Ok(())
     }
@@ -345,6 +349,11 @@ impl Simulation {
         power_cuts::schedule_check(&mut self.ctx, 0);
         self.tasks().begin_sessions();
         self.ctx.queue.push(Time(0), Event::Watchdog);
+        if self.ctx.options.is_watched() {
+            let client = self.ctx.probe_client();
+            let stream = self.clients[client].add_observer(Recorder::BASE);
+            (self.ctx.queue).push(Time(0), Event::open_watch(client, stream));
+        }
         // The request ID makes the client retry until it succeeds.
         let settings = Operation::Configure(self.ctx.options.settings.clone());
         let configure =

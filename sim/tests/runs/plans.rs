@@ -24,7 +24,10 @@ fn parse_with(plan: &Plan, field: &str, value: Value) -> Result<Plan, String> {
 
 #[test]
 fn a_plan_round_trips_and_replays_its_run() {
-    for profile in Profile::ALL {
+    for profile in [Profile::Swarm, Profile::Calm]
+        .into_iter()
+        .chain(Profile::FOCUSED)
+    {
         let run = Run::new(profile, 5);
         let (report, plan) = run_and_record(Options::new(run), Instrumentation::default());
         assert_eq!(report.failure.map(|failure| failure.violation), None);

@@ -73,9 +73,7 @@ fn three_hundred_swarm_seeds_pass_and_are_deterministic() {
 #[test]
 #[ignore = "slow; the `profiles` gate runs it"]
 fn every_profile_passes() {
-    let focused_profiles = Profile::ALL
-        .into_iter()
-        .filter(|&profile| profile != Profile::Swarm);
+    let focused_profiles = Profile::FOCUSED.into_iter().chain([Profile::Calm]);
     let runs: Vec<Run> = focused_profiles
         .flat_map(|profile| (0..3).map(move |seed| Run::new(profile, seed)))
         .collect();

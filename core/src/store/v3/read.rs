@@ -144,6 +144,7 @@ impl Store {
         Source {
             floor: self.v3_floor(),
             cheap_keys: self.thresholds.cheap_read_keys,
+            absent_bytes_max: self.thresholds.absent_key_bytes_max,
             history: self.history.segments(oldest, start.revision),
             start,
         }

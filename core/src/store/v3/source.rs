@@ -20,15 +20,12 @@ use crate::store::{Outline, SliceReader, Value};
 /// The most versions of a key that a read goes back through before it searches forward instead.
 const VERSIONS_FOLLOWED_MAX: usize = 2;
 
-/// The memory in which a read remembers the keys that did not exist at its revision. A queue can
-/// have any number of them. Beyond this, their later changes only cost the loading of slices.
-const ABSENT_BYTES_MAX: u64 = 1 << 20;
-
 #[derive(Clone, Debug)]
 pub(super) struct Source {
     pub(super) start: View,
     pub(super) floor: V3Revision,
     pub(super) cheap_keys: usize,
+    pub(super) absent_bytes_max: u64,
     /// Oldest first.
     pub(super) history: Vec<Segment>,
 }
@@ -111,7 +108,7 @@ impl Source {
                 }
                 // The version is newer if this is a later change of a key that `absent` omits.
                 let key = outline.key_before(position).filter(is_old);
-                if key.is_none() && absent_bytes < ABSENT_BYTES_MAX {
+                if key.is_none() && absent_bytes < self.absent_bytes_max {
                     absent_bytes += NODE_OVERHEAD + row.path.len() as u64;
                     absent.insert(row.path.as_key().clone());
                 }

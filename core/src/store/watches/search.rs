@@ -17,9 +17,6 @@ use crate::store::cold::{Coverage, Loaded, outermost};
 use crate::store::v3::KeyRange;
 use crate::store::{HistoryLost, SliceEvents, SliceId, Store};
 
-/// The most slices of one pass.
-const SLICES_MAX: usize = 2048;
-
 /// A pass ends for a watch after this many slices with its keys. A few watches stop sooner, since
 /// a further pass costs them little, and their clients may want only the next event.
 const MATCHES_MAX: usize = 8;
@@ -241,7 +238,7 @@ impl Watches {
             .into_iter()
             .flat_map(|it| store.history.cold_slices(it));
         let slices = slices
-            .take(SLICES_MAX)
+            .take(store.thresholds.searched_slices_max)
             .map(|(info, revision)| (info.id, [info.last_index.next(), position(revision).next()]));
         HistoryRequest {
             slice,

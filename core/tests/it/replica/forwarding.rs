@@ -126,7 +126,7 @@ fn a_cancelled_write_reports_whether_it_may_have_committed() {
     member.assert_results(&[(never_sent, not_applied), (sent, unknown)]);
 }
 
-/// No message is sent in a term before that term is durable (property R3 in `docs/simulation.md`).
+/// No message is sent in a term before that term is durable (the simulator's property R3).
 #[test]
 fn nothing_is_forwarded_until_the_term_is_durable() {
     let mut member = follower();

@@ -169,7 +169,7 @@ fn a_snapshot_waits_for_the_checkpoint_in_flight() {
     assert_eq!(member.replica.status().applied, id(9, 1));
 }
 
-/// Property W10 in `docs/simulation.md`.
+/// The simulator's property W10.
 #[test]
 fn a_watch_continues_with_the_history_in_a_snapshot() {
     let mut member = follower();

@@ -18,8 +18,6 @@ use super::{HEADER_MARKER, SliceFiles, decode, is_marked};
 use crate::values::ValueRef;
 use crate::values::packed::Packed;
 
-/// The number of values that a request reads between two checks of whether it is still wanted.
-const BATCH_VALUES: usize = 4096;
 const EVENT_BYTES: usize = 256;
 
 #[derive(Serialize, Deserialize)]
@@ -138,7 +136,8 @@ impl SliceReader for Request<'_> {
     }
 
     fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
-        for batch in locators.chunks_mut(BATCH_VALUES) {
+        let batch_values = self.files.values.load().disk().limits().read_batch_values;
+        for batch in locators.chunks_mut(batch_values) {
             if !(self.is_wanted)() {
                 return Err(HistoryLost);
             }

@@ -9,7 +9,6 @@ use quorate_core::store::v3::Reply;
 use quorate_core::store::{Content, HistoryLost, Path, Snapshot, Store, Tree, When};
 use quorate_core::{ClusterTime, Index, Instant, Replica, RequestId};
 
-use super::moving;
 use super::restored::start_restored;
 use crate::check::model::Found;
 use crate::check::{Checks, Verdict, Violation, ensure};
@@ -39,7 +38,6 @@ impl Checks {
         self.model
             .marks
             .add_if(store.key_count() > 0, Mark::Restored);
-        moving::check(node_index, &store, &self.config)?;
         check_first_write(node_index, store, self)
     }
 

@@ -3,7 +3,6 @@
 pub(super) mod backup;
 pub mod integrity;
 pub(super) mod lost_history;
-mod moving;
 pub(super) mod purge;
 mod restored;
 pub(crate) mod transfer;

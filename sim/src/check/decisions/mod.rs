@@ -114,7 +114,7 @@ impl Checks {
                 let header = match result {
                     Ok(Reply { header, .. }) | Err(RequestError::Store { header, .. }) => {
                         self.check_header(now, node_index, *header)?;
-                        self.check_countdown(node_index, *request, *header, replica)?;
+                        self.check_countdown(node_index, *header)?;
                         Some(*header)
                     }
                     Err(_) => None,

@@ -161,7 +161,6 @@ impl Checks {
         invocation: &Invocation,
         replica: &Replica,
     ) {
-        self.records[node_index].time.request = Some((request, now));
         if self.enabled && Access::of(invocation) == Access::LinearizableRead {
             self.on_read(node_index, request);
         }

@@ -1,5 +1,4 @@
-//! Checks that cluster time stops during an outage (T9), and that responses report only times that
-//! it has reached (T8).
+//! Checks that responses report only times that the cluster has reached (T8).
 //!
 //! Every remaining TTL and expiration date that a client sees is the distance from the time in the
 //! response's header to a deadline, so checking the header covers them all.
@@ -7,18 +6,12 @@
 use std::time::Duration;
 
 use quorate_core::store::Header;
-use quorate_core::{ClusterTime, Config, Index, LogId, Replica, RequestId, Term};
+use quorate_core::{ClusterTime, Config, Index, Term};
 
-use crate::check::hooks::rule::{Commit, Rules, Step};
 use crate::check::ledger::Committed;
+use crate::check::model::Model;
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::Time;
-
-pub(in crate::check) const RULES: Rules = Rules {
-    step: &[record_progress],
-    commit: &[time_stops_without_commits],
-    ..Rules::NONE
-};
 
 /// An idle leader with TTLs appends an entry this often, only to record cluster time.
 pub(crate) fn tick(config: &Config) -> Duration {
@@ -27,15 +20,24 @@ pub(crate) fn tick(config: &Config) -> Duration {
     config.election_timeout.max(seal_delay)
 }
 
-pub(in crate::check) fn outage_threshold(config: &Config) -> Duration {
+/// Cluster time stops this long after the last commit.
+pub(crate) fn outage_threshold(config: &Config) -> Duration {
     tick(config).saturating_add(tick(config) / 2)
 }
 
-/// For each committed entry, the index since which some TTL has existed, if one does.
+/// For each committed entry, the index since which some TTL has been running, if one is.
 #[derive(Clone, Debug, Default)]
 pub(in crate::check) struct TtlPeriods(Vec<Option<Index>>);
 
 impl TtlPeriods {
+    /// `model` has applied the next entry.
+    pub(in crate::check) fn on_commit(&mut self, model: &Model) {
+        let has_ttls = model.timers().next().is_some() && !model.suspends_expiry();
+        let start = self.0.last().copied().flatten();
+        self.0
+            .push(has_ttls.then(|| start.unwrap_or(model.applied())));
+    }
+
     /// The first index of the range that includes the entry `at`.
     pub(in crate::check) fn range_start(&self, at: Index) -> Option<Index> {
         *self.0.get(usize::try_from(at.0.checked_sub(1)?).ok()?)?
@@ -45,16 +47,6 @@ impl TtlPeriods {
     pub(in crate::check) fn spans(&self, first: Index, last: Index) -> bool {
         self.range_start(last).is_some_and(|start| start <= first)
     }
-}
-
-#[derive(Clone, Debug, Default)]
-pub(in crate::check) struct Member {
-    /// Its last entry and its applied index, and when either last changed.
-    position: (LogId, Index),
-    progressed_at: Time,
-    /// Its latest request, and when that arrived.
-    pub(in crate::check) request: Option<(RequestId, Time)>,
-    reported: Option<Header>,
 }
 
 impl Checks {
@@ -100,17 +92,13 @@ impl Checks {
         })
     }
 
-    /// T8: while the leader stays the same, remaining TTLs do not rise. They count down between
-    /// entries, and stand still during an outage.
+    /// T8: while the leader stays the same, remaining TTLs do not rise.
     pub(in crate::check) fn check_countdown(
         &mut self,
         node_index: usize,
-        request: RequestId,
         header: Header,
-        replica: &Replica,
     ) -> Verdict {
-        let member = &mut self.records[node_index].time;
-        let before = member.reported.replace(header);
+        let before = self.records[node_index].last_header.replace(header);
         let before = before.filter(|before| {
             before.applied.term == header.term
                 && self.ttl_periods.spans(before.index(), header.index())
@@ -118,28 +106,6 @@ impl Checks {
         let earlier = before.map_or(ClusterTime::ZERO, |before| before.now);
         ensure(earlier <= header.now, "T8", &[node_index], || {
             format!("the TTLs at n{node_index} rise: {header:?} follows cluster time {earlier}")
-        })?;
-
-        // The rest applies only while TTLs exist and the member has applied its whole log.
-        let (position, progressed_at) = (member.position, member.progressed_at);
-        let arrived = member.request.filter(|&(id, _)| id == request);
-        let has_ttls = self.ttl_periods.range_start(header.index()).is_some();
-        if !has_ttls || position != (header.applied, header.index()) {
-            return Ok(());
-        }
-        let stamp = replica.store().clock();
-        let stops_at = stamp + outage_threshold(&self.config);
-        ensure(header.now <= stops_at, "T8", &[node_index], || {
-            format!("the TTLs at n{node_index} run on in an outage: {header:?} is past {stops_at}")
-        })?;
-        // Its time must have run on from the last stamp by `idle_for`, or have reached `stops_at`.
-        let idle_for = arrived.map_or(Duration::ZERO, |(_, at)| at.since(progressed_at));
-        let earliest =
-            stops_at.min(stamp + idle_for) - self.clock_error(idle_for, header.term, header.term);
-        let is_clock_unreliable = self.clocks_drift || self.suspended_until > progressed_at;
-        let counts_down = earliest <= header.now || is_clock_unreliable;
-        ensure(counts_down, "T8", &[node_index], || {
-            format!("the TTLs at n{node_index} stand still: {header:?} is before {earliest}")
         })
     }
 
@@ -154,43 +120,4 @@ impl Checks {
         let lost = passed.saturating_sub(entry.stamp.since(first.stamp));
         lost.min(threshold)
     }
-}
-
-fn record_progress(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    let member = &mut checks.records[step.node_index].time;
-    let replica = step.replica;
-    let position = (replica.raft().last(), replica.store().applied().index);
-    if checks.keeps_counters && position != member.position {
-        (member.position, member.progressed_at) = (position, step.now);
-    }
-    Ok(())
-}
-
-/// T9: while a TTL exists, a new entry's stamp is at most [`outage_threshold`] later than that of
-/// the last entry that was committed when the leader appended it.
-fn time_stops_without_commits(checks: &mut Checks, commit: &Commit) -> Verdict {
-    if !checks.keeps_counters {
-        return Ok(());
-    }
-    let range_start = checks.ttl_periods.0.last().copied().flatten();
-    let has_ttls = checks.model.timers().next().is_some();
-    let new_range_start = has_ttls.then(|| range_start.unwrap_or(commit.index));
-    checks.ttl_periods.0.push(new_range_start);
-    let (entry, entries) = (commit.entry(&checks.ledger), checks.ledger.entries());
-    if range_start.is_none() {
-        return Ok(());
-    }
-    let Some(previous) = commit.previous_entry(&checks.ledger) else {
-        return Ok(());
-    };
-    let committed_count =
-        entries.partition_point(|it| it.committed <= entry.stamped && it.id < entry.id);
-    let last = entries[..committed_count].last().map(|it| it.stamp);
-    let limit = last.unwrap_or_default() + outage_threshold(&checks.config);
-    ensure(entry.stamp <= limit.max(previous.stamp), "T9", &[], || {
-        format!(
-            "an outage counts against TTLs: {} is stamped {}, but time had to stop at {limit}",
-            entry.id, entry.stamp
-        )
-    })
 }

@@ -1,5 +1,4 @@
 //! Keys and leases expire neither early nor late.
 
 pub(crate) mod cluster_time;
-pub(super) mod grace;
 pub mod ttl;

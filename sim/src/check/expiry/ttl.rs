@@ -1,42 +1,28 @@
 //! Checks that keys expire neither early nor too late (T1 to T5, T11), and that cluster time
 //! follows true time (T9).
-//!
-//! A *renewal* is a new leader's first entry, if it restarts the TTLs that were granted just
-//! before.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
+use quorate_core::Config;
 use quorate_core::raft::Payload;
 use quorate_core::store::{Action, Path, Tree};
-use quorate_core::{ClusterTime, Index, Instant, Term};
+use quorate_core::{ClusterTime, Index};
 
 use crate::check::consistency::state::Origin;
-use crate::check::expiry::cluster_time::tick;
-use crate::check::hooks::rule::{Apply, Commit, Rules, Step};
+use crate::check::expiry::cluster_time::outage_threshold;
+use crate::check::hooks::rule::{Apply, Commit, Rules};
 use crate::check::ledger::{Committed, Ledger};
 use crate::check::model::{Found, Lease, Model};
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::{RATE_ERROR_PPM, Time};
 
 pub(in crate::check) const RULES: Rules = Rules {
-    step: &[snapshots_set_the_clock],
-    commit: &[
-        stamps_follow_true_time,
-        only_recent_ttls_are_renewed,
-        nothing_expires_early,
-    ],
-    apply: &[deadlines_outlive_restarts, record_leader_progress],
+    commit: &[stamps_follow_true_time, nothing_expires_early],
+    apply: &[deadlines_outlive_restarts],
     ..Rules::NONE
 };
-
-#[derive(Clone, Copy, Debug)]
-pub(in crate::check) struct LeaderProgress {
-    at: Time,
-    term: Term,
-    stamp: ClusterTime,
-}
 
 /// Between two consecutive ledger entries, cluster time neither decreases nor runs faster than true
 /// time (T9). It does not advance during `outages`, in which no member ran, since that would
@@ -69,37 +55,6 @@ pub(crate) fn check_timestamps(
              an outage of {outage:?}",
             entry.id
         )
-    })
-}
-
-/// T9: after a snapshot has replaced its log, `node_index` resumes cluster time (`clock`) from the
-/// stamp of its new `last` entry. As leader it would otherwise build on the discarded log.
-pub(crate) fn check_resumed_clock(
-    node_index: usize,
-    clock: ClusterTime,
-    last: Option<ClusterTime>,
-) -> Verdict {
-    let is_continuous = last.is_none_or(|last| last == clock);
-    ensure(is_continuous, "T9", &[node_index], || {
-        format!("n{node_index} resumes cluster time at {clock}, but its log ends at {last:?}")
-    })
-}
-
-/// T2: cluster time advances enough between two consecutive entries of one leader, while no clock
-/// was suspended. Otherwise expiry would be delayed.
-pub(crate) fn check_clock_rate(
-    before: &Committed,
-    entry: &Committed,
-    resolution: Duration,
-) -> Verdict {
-    let advanced = entry.stamp.since(before.stamp);
-    let elapsed = entry.stamped.since(before.stamped);
-    // Both timestamps were rounded down, and the drift bound can be computed in several ways.
-    let rounding = Duration::from_nanos(2) + elapsed / 100_000;
-    let keeps_up = advanced + resolution + rounding >= shortest_cluster_time(elapsed);
-    ensure(keeps_up, "T2", &[], || {
-        let id = entry.id;
-        format!("cluster time advanced by only {advanced:?} before {id}, true time by {elapsed:?}")
     })
 }
 
@@ -165,26 +120,6 @@ pub(crate) fn check_deadlines_kept(node_index: usize, tree: &Tree, found: &Found
     })?;
     let mut children = tree.children.iter().zip(&found.children);
     children.try_for_each(|(child, expected)| check_deadlines_kept(node_index, child, expected))
-}
-
-/// T5: a new leader's first entry, which follows one stamped `last`, restarts only TTLs granted
-/// within `window` before `last`, because the previous leader may not have committed those.
-pub(crate) fn check_renewal(
-    last: ClusterTime,
-    before: &BTreeMap<Path, Lease>,
-    after: &BTreeMap<Path, Lease>,
-    window: Duration,
-) -> Verdict {
-    for (path, lease) in before {
-        let granted_at = lease.deadline - lease.granted;
-        let is_old = granted_at + window < last;
-        let is_kept = after.get(path).map(|now| now.deadline) == Some(lease.deadline);
-        ensure(!is_old || is_kept, "T5", &[], || {
-            let now = after.get(path);
-            format!("{path} had {lease:?} at {last} and was wrongly renewed to {now:?}")
-        })?;
-    }
-    Ok(())
 }
 
 /// Checks that the entry `expiry` did not end `lease` early. Each leader in between may have
@@ -345,6 +280,22 @@ pub(crate) fn check_survived(model: &Model, path: &Path, outage: impl Debug) -> 
     })
 }
 
+/// T11: after an outage of `length`, the least time for which clients can still renew a TTL. A
+/// member that `has_restarted` cannot know more than a part of that length.
+pub(crate) fn grace_period(
+    config: &Config,
+    ttl: Duration,
+    length: Duration,
+    has_restarted: bool,
+) -> Duration {
+    let timeout = config.election_timeout;
+    let Some(excess) = length.checked_sub(outage_threshold(config) + timeout) else {
+        return Duration::ZERO;
+    };
+    let longest = timeout * if has_restarted { 5 } else { 30 };
+    ttl.min(timeout + longest.min(excess * 2))
+}
+
 /// T4: a timer whose holder is `dead` expires within `limit`, although the leader keeps changing.
 pub(crate) fn check_abandoned_expires(
     model: &Model,
@@ -400,82 +351,16 @@ fn scale(span: Duration, numerator: u128, denominator: u128) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-pub(in crate::check) fn leases(model: &Model) -> BTreeMap<Path, Lease> {
-    model.timers().collect()
-}
-
-fn snapshots_set_the_clock(checks: &mut Checks, step: &Step<'_>) -> Verdict {
-    if !step.installed_snapshot {
-        return Ok(());
-    }
-    let raft = step.replica.raft();
-    let start = checks.ledger.get(raft.log_start().index);
-    let last = raft.entry(raft.last().index).map(|entry| entry.stamp);
-    // Ask at local time zero, so that no elapsed time is added to the last stamp.
-    let clock = raft.cluster_time(Instant::default());
-    check_resumed_clock(
-        step.node_index,
-        clock,
-        last.or(start.map(|entry| entry.stamp)),
-    )
-}
-
 fn stamps_follow_true_time(checks: &mut Checks, commit: &Commit) -> Verdict {
     if checks.clocks_drift {
         return Ok(());
     }
     let before = commit.previous_entry(&checks.ledger);
     let entry = commit.entry(&checks.ledger);
-    check_timestamps(before, entry, checks.clock_resolution, &checks.outages)?;
-    if let Some(before) = before
-        && before.id.term == entry.id.term
-        && checks.suspended_until <= before.stamped
-        && !may_span_outage(checks, before, entry)
-    {
-        check_clock_rate(before, entry, checks.clock_resolution)?;
-    }
-    Ok(())
+    check_timestamps(before, entry, checks.clock_resolution, &checks.outages)
 }
 
-/// Whether the leader applied no entry for so long that cluster time may have stopped between two
-/// of its stamps. Time stops after 1.5 ticks; 1.25 leaves a margin.
-fn may_span_outage(checks: &Checks, before: &Committed, entry: &Committed) -> bool {
-    let mut progress = checks.leader_progress.iter().rev();
-    let last = progress.find(|it| it.at < before.stamped && it.term == before.id.term);
-    let tick = tick(&checks.config);
-    last.is_none_or(|it| entry.stamp.since(it.stamp) >= tick.saturating_add(tick / 4))
-}
-
-fn record_leader_progress(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
-    let raft = apply.replica.raft();
-    if checks.keeps_counters && raft.is_leader() {
-        let (term, stamp) = (raft.hard_state().term, apply.replica.store().clock());
-        checks.leader_progress.push(LeaderProgress {
-            at: apply.now,
-            term,
-            stamp,
-        });
-    }
-    Ok(())
-}
-
-fn only_recent_ttls_are_renewed(checks: &mut Checks, commit: &Commit) -> Verdict {
-    let (Some(before), Some(last)) = (
-        &commit.ttls_before_renewal,
-        commit.previous_entry(&checks.ledger),
-    ) else {
-        return Ok(());
-    };
-    // Allow more than core does, so that retuning core does not fail the check.
-    check_renewal(
-        last.stamp,
-        before,
-        &leases(&checks.model),
-        2 * checks.renewal_window,
-    )
-}
-
-pub(in crate::check) fn expired_by(checks: &Checks, commit: &Commit) -> Vec<(Path, Lease)> {
+fn expired_by(checks: &Checks, commit: &Commit) -> Vec<(Path, Lease)> {
     if !matches!(commit.entry(&checks.ledger).payload, Payload::Expire { .. }) {
         return Vec::new();
     }
@@ -586,19 +471,6 @@ mod tests {
         let operation = set("/a", Some(Duration::from_nanos(ttl)));
         model.apply(ClusterTime::ZERO, &command_payload(operation));
         model
-    }
-
-    #[test]
-    fn t9_cluster_time_resumes_from_the_last_entry() {
-        let at = |clock| {
-            id_of(&check_resumed_clock(
-                0,
-                ClusterTime(clock),
-                Some(ClusterTime(7)),
-            ))
-        };
-        assert_eq!([6, 7, 8].map(at), ["T9", "holds", "T9"]);
-        assert_eq!(check_resumed_clock(0, ClusterTime(6), None), Ok(()));
     }
 
     #[test]
@@ -717,20 +589,6 @@ mod tests {
     }
 
     #[test]
-    fn t2_cluster_time_keeps_up_with_true_time() {
-        let first = committed(1, 50, 100, 0);
-        let after = |stamp| {
-            check_clock_rate(
-                &first,
-                &committed(2, stamp, 1_100, 0),
-                Duration::from_nanos(3),
-            )
-        };
-        assert_eq!(after(1_043), Ok(()));
-        assert_eq!(id_of(&after(1_042)), "T2");
-    }
-
-    #[test]
     fn t5_cluster_time_stops_while_all_members_are_down() {
         let mut outages = Outages::new(2);
         outages.on_start(Time(10), 0);
@@ -779,29 +637,6 @@ mod tests {
         assert_eq!(check_deadlines_kept(0, &tree(50), &found(50)), Ok(()));
         assert_eq!(id_of(&check_deadlines_kept(0, &tree(49), &found(50))), "T5");
         assert_eq!(id_of(&check_deadlines_kept(0, &tree(51), &found(50))), "T5");
-    }
-
-    #[test]
-    fn t5_a_new_leader_restarts_only_recent_ttls() {
-        let path = Path::root().child(b"a");
-        let leases = |deadline| {
-            let deadline = ClusterTime(deadline);
-            BTreeMap::from([(
-                path.clone(),
-                Lease {
-                    deadline,
-                    ..lease(50)
-                },
-            )])
-        };
-        // Granted at 100.
-        let before = leases(150);
-        let window = Duration::from_nanos(20);
-        let verdict =
-            |last, after| check_renewal(ClusterTime(last), &before, &leases(after), window);
-        assert_eq!(verdict(120, 190), Ok(()));
-        assert_eq!(verdict(500, 150), Ok(()), "the deadline is unchanged");
-        assert_eq!(id_of(&verdict(121, 190)), "T5");
     }
 
     #[test]

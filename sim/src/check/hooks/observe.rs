@@ -2,12 +2,10 @@
 
 use std::borrow::Cow;
 
-use quorate_core::raft::Payload;
 use quorate_core::replica::Input;
 use quorate_core::{Index, Replica};
 
 use crate::check::consistency::state::{Origin, RetainedHistory};
-use crate::check::expiry::ttl;
 use crate::check::hooks::rule::{Apply, Commit, Idle, Step, enforce};
 use crate::check::raft::log::LogIndexes;
 use crate::check::{Checks, Verdict};
@@ -95,13 +93,14 @@ impl Checks {
         (self.model.marks).add_if(is_follower, Mark::FollowerCommitted);
         for index in (previously_committed.0 + 1..=last.index.0).map(Index) {
             let entry = self.ledger.get(index).expect("the ledger has no gaps");
-            let is_renewal = matches!(entry.payload, Payload::Renew { .. });
             let commit = Commit {
                 index,
                 change_count_before: self.model.changes().len(),
-                ttls_before_renewal: is_renewal.then(|| ttl::leases(&self.model)),
             };
             self.model.apply(entry.stamp, &entry.payload);
+            if self.keeps_counters {
+                self.ttl_periods.on_commit(&self.model);
+            }
             enforce!(self, commit, &commit);
         }
         Ok(())

@@ -1,14 +1,10 @@
 //! The points at which rules run, and the data available at each.
 
-use std::collections::BTreeMap;
-
 use quorate_core::raft::Message;
-use quorate_core::store::Path;
 use quorate_core::{Index, NodeId, Replica, Term};
 
 use crate::check::consistency::state::Origin;
 use crate::check::ledger::{Committed, Ledger};
-use crate::check::model::Lease;
 use crate::check::{Checks, Verdict};
 use crate::env::clock::Time;
 
@@ -44,7 +40,7 @@ macro_rules! enforce {
             expiry::ttl, consistency::watch, limits::queues, consistency::state, v3, limits::space,
             limits::traffic, consistency::linearizability, progress::liveness,
             progress::read_rounds, progress::forwarding, limits::maintenance, decisions,
-            limits::quota, data::purge, expiry::cluster_time, expiry::grace, raft::read_quorum,
+            limits::quota, data::purge, raft::read_quorum,
             progress::failover, progress::late_rounds)
     };
     ($checks:expr, $hook:ident, $context:expr; $($($family:ident)::+),*) => {{
@@ -82,7 +78,6 @@ impl Step<'_> {
 pub(in crate::check) struct Commit {
     pub index: Index,
     pub change_count_before: usize,
-    pub ttls_before_renewal: Option<BTreeMap<Path, Lease>>,
 }
 
 impl Commit {

@@ -8,6 +8,7 @@
 mod advance;
 mod backup;
 mod mirror;
+mod moving;
 mod mvcc;
 mod node;
 mod permissions;
@@ -168,6 +169,7 @@ impl Model {
                 None
             }
             Payload::Empty | Payload::Configuration(_) | Payload::Membership(_) => None,
+            Payload::Expire { .. } if self.suspends_expiry() => None,
             Payload::Expire { limit, until } => {
                 // v2 TTLs expire first, and v3 leases use what is left of the entry's limit.
                 let (until, limit) = (stamp.min(*until), *limit as usize);

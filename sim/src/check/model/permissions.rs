@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::Index;
-use quorate_core::store::v3::{Call, KeyRange, Op, Request};
+use quorate_core::store::v3::{Call, KeyRange, MoveRole, MoveState, Op, Request};
 use quorate_core::store::{Auth, AuthEdit, Grant, GuardedWrite, Path, Refusal, Value};
 
 use super::{Model, Users};
@@ -12,6 +12,7 @@ use super::{Model, Users};
 pub(super) struct Grants {
     by_role: BTreeMap<String, Vec<Grant>>,
     refuses_guests: bool,
+    pub(super) move_state: Option<MoveState>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +97,15 @@ impl<'a> Rights<'a> {
             && users.eq(&self.users.users)
             && roles.eq(&self.users.roles)
             && names.all(|role| auth.grants(role) == granted(role))
+    }
+
+    /// Whether a move lets a v3 write through. A replayed one names an `epoch`. A copy takes only
+    /// those of its own epoch, and any other cluster only the writes of clients.
+    pub(crate) fn move_allows(self, epoch: Option<u64>) -> bool {
+        match self.grants.move_state {
+            Some(state) if state.role == MoveRole::Copy => epoch == Some(state.epoch),
+            Some(_) | None => epoch.is_none(),
+        }
     }
 
     pub(crate) fn is_root(self, user: Option<&str>) -> bool {

@@ -74,6 +74,7 @@ impl Model {
                 Ok(Reply::Done)
             }
             Request::Purge(revision) => self.purge(revision),
+            Request::Move(next) => self.step_move(next),
             Request::Grant { id, .. } if self.v3.lease(last_applied, id).is_some() => {
                 Err(Error::LeaseExists)
             }

@@ -108,7 +108,7 @@ impl Model {
         is_outdated.then(|| CommandResult::Refused(Refusal::AuthChanged, self.revision()))
     }
 
-    fn authorize(&mut self, edits: &[AuthEdit]) {
+    pub(super) fn authorize(&mut self, edits: &[AuthEdit]) {
         let mut users = self.users(self.current_entry()).clone();
         users.changed = self.current_entry();
         for edit in edits.iter().cloned() {

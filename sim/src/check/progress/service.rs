@@ -1,10 +1,12 @@
 //! Judges the profile `calm` by what its clients see, without a list of excuses.
 //!
-//! * **calm.** No call fails or times out, unless its member stops while it is in flight. A lease
-//!   that its holder keeps renewing does not end.
+//! * **calm.** No call or watch fails or times out, unless its member stops meanwhile. A watcher
+//!   that keeps reading gets each event in time. A lease that its holder keeps renewing does not
+//!   end. No member reports that it is unhealthy.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use quorate_core::store::v3::{Reply, Request};
 
@@ -12,12 +14,21 @@ use crate::check::model::V3Response;
 use crate::check::{Verdict, ensure};
 use crate::env::clock::Time;
 
+/// A place in the order of changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Position {
+    V2(u64),
+    V3(i64),
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Service {
     /// When each client has sent its current attempt.
     sent: BTreeMap<usize, Time>,
     /// When each node began to serve. One that is stopping or down is missing.
     serving_since: BTreeMap<usize, Time>,
+    /// When a response first showed each position.
+    shown: BTreeMap<Position, Time>,
 }
 
 impl Service {
@@ -33,6 +44,10 @@ impl Service {
         self.sent.insert(client, now);
     }
 
+    pub(crate) fn on_shown(&mut self, now: Time, position: Position) {
+        self.shown.entry(position).or_insert(now);
+    }
+
     /// The current attempt of `client` at this node has ended without a result.
     pub(crate) fn check_failure(
         &self,
@@ -44,6 +59,28 @@ impl Service {
         let has_stopped = serving_since.is_none_or(|&since| since > sent);
         ensure(has_stopped, "calm", &[node_index], || {
             format!("the call that c{client} sent to n{node_index} at {sent} fails: {failure:?}")
+        })
+    }
+
+    /// A node has ended a watch, or reports that it is unhealthy.
+    pub(crate) fn check_alarm(&self, node_index: usize, alarm: &dyn fmt::Debug) -> Verdict {
+        let is_stopping = !self.serving_since.contains_key(&node_index);
+        ensure(is_stopping, "calm", &[node_index], || {
+            format!("n{node_index} sends its clients away: {alarm:?}")
+        })
+    }
+
+    /// A watch that was `opened` then has got the event at `position`.
+    pub(crate) fn check_event(
+        &self,
+        node_index: usize,
+        position: Position,
+        (opened, now): (Time, Time),
+        wait_max: Duration,
+    ) -> Verdict {
+        let due = self.shown.get(&position).map_or(now, |&at| at.max(opened));
+        ensure(now.since(due) <= wait_max, "calm", &[node_index], || {
+            format!("a watch at n{node_index} gets {position:?} only now, and not at {due}")
         })
     }
 }
@@ -80,5 +117,17 @@ mod tests {
         assert_eq!(service.check_failure(7, 0, &"lost"), Ok(()));
         service.on_send(Time(4), 7);
         assert_eq!(id_of(&service.check_failure(7, 0, &"busy")), "calm");
+    }
+
+    #[test]
+    fn an_event_is_due_once_a_response_has_shown_it_and_its_watch_is_open() {
+        let (mut service, position) = (Service::default(), Position::V3(4));
+        service.on_shown(Time(10), position);
+        let wait_max = Duration::from_nanos(5);
+        let verdict = |(opened, now)| {
+            id_of(&service.check_event(0, position, (Time(opened), Time(now)), wait_max))
+        };
+        let times = [(0, 15), (0, 16), (11, 16)];
+        assert_eq!(times.map(verdict), ["holds", "calm", "holds"]);
     }
 }

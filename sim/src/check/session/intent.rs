@@ -8,7 +8,7 @@ use quorate_core::store::{
 
 use crate::check::consistency::linearizability::Invocation;
 use crate::check::model::{AllowedKinds, Rights, prefix_of, single};
-use crate::check::v3::request::leases_in;
+use crate::check::v3::request::{Access, leases_in};
 
 /// A password stands for a token too, since a change of the password invalidates both.
 #[derive(Clone, Debug)]
@@ -16,6 +16,8 @@ pub(crate) enum Login {
     Anonymous,
     Password(&'static str, String),
     Certificate(&'static str),
+    /// `move run`, with an administrator's certificate, replays etcd's writes in this epoch.
+    Replayer(&'static str, u64),
 }
 
 /// A request. For v2, the first field is the path as the client sent it, before normalization.
@@ -32,13 +34,22 @@ pub(crate) enum Intent {
 }
 
 impl Login {
+    pub(crate) const fn epoch(&self) -> Option<u64> {
+        match *self {
+            Self::Replayer(_, epoch) => Some(epoch),
+            Self::Anonymous | Self::Password(..) | Self::Certificate(_) => None,
+        }
+    }
+
     /// The authenticated user, or `None` if authentication is disabled.
     pub(super) fn user(&self, rights: Rights<'_>) -> Result<Option<&str>, Denial> {
         let stored = |name: &str| rights.users.users.get(name);
         match *self {
             _ if !rights.users.enabled => Ok(None),
             Self::Anonymous => Err(Denial::Anonymous),
-            Self::Certificate(name) => stored(name).map(|_| Some(name)).ok_or(Denial::Forbidden),
+            Self::Certificate(name) | Self::Replayer(name, _) => {
+                stored(name).map(|_| Some(name)).ok_or(Denial::Forbidden)
+            }
             Self::Password(name, ref password) => stored(name)
                 .filter(|user| user.password == *password)
                 .map(|_| Some(name))
@@ -81,6 +92,11 @@ impl Intent {
             Some(false) => key,
             None => key || directory,
         };
+        if matches!(self, Self::Call(request) if !Access::of_v3(request).is_read())
+            && !rights.move_allows(login.epoch())
+        {
+            return Err(Denial::Moving);
+        }
         require(match self {
             Self::Call(request) => allows_call(rights, login.user(rights)?, request),
             Self::Range(keys) => return login.may_read(rights, keys),

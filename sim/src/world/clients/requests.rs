@@ -1,7 +1,6 @@
 //! Delivers client requests and responses, with timeouts and retries.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use quorate_core::{RequestError, RequestId};
 
 use crate::check::consistency::linearizability::{Invocation, is_refusal};
 use crate::check::limits::quota;
+use crate::check::progress::service::Position;
 use crate::check::session::Submission;
 use crate::check::v3::request::Access;
 use crate::check::{Verdict, Violation};
@@ -18,7 +18,7 @@ use crate::env::clock::nanos;
 use crate::faults::kind::Fault;
 use crate::faults::schedule::Place;
 use crate::marks::Mark;
-use crate::options::calm;
+use crate::options::Role;
 use crate::plan::PlannedOperation;
 use crate::rng::{Draw, Purpose};
 use crate::trace;
@@ -26,6 +26,7 @@ use crate::trace::event::Event;
 use crate::workload::client::{
     Attempt, AttemptId, GeneratedOperation, Pending, Started, Step, digest,
 };
+use crate::workload::roles;
 use crate::world::Simulation;
 use crate::world::event_loop::streams;
 use crate::world::member::deferred::{DeferredReply, is_deferred};
@@ -70,6 +71,10 @@ impl Simulation {
                     self.ctx.faults.count(Fault::ANY_NODE);
                 }
                 let pending = self.clients[client].pending.clone().expect("just begun");
+                let call = pending.request().v3();
+                if call.is_some_and(|it| matches!(it.request, v3::Request::Move(_))) {
+                    self.tasks().race_with_move();
+                }
                 self.checks
                     .witness
                     .on_invoke(pending.operation, pending.request().clone());
@@ -100,15 +105,24 @@ impl Simulation {
         if self.clients.are_done {
             return None;
         }
-        self.clients.are_done = self.clients.operations_started + 1 >= self.ctx.options.operations
+        // The holders and the mover must not act on an old state, which no real relay would.
+        let source = match self.ctx.options.role(client) {
+            Role::V2 | Role::V3 => Some(self.clients[client].favourite),
+            Role::Holder | Role::Mover => self.nodes.leader(),
+        };
+        if let Some(process) = source.and_then(|it| self.nodes[it].process()) {
+            let (auth, memory) = (
+                process.replica.store().auth(),
+                &mut self.clients[client].memory,
+            );
+            (memory.authorized, memory.move_state) = (auth.changed(), auth.move_state());
+        }
+        let is_spent = self.clients.operations_started + 1 >= self.ctx.options.operations
             || self.ctx.trace.steps() >= self.ctx.options.fault_steps_max();
+        // The heal phase needs expiry, which a move may have suspended.
+        self.clients.are_done = is_spent && !self.nodes.is_moving();
         if self.clients.are_done {
             self.ctx.schedule_now(Event::Heal);
-        }
-        let preferred = &self.nodes[self.clients[client].favourite];
-        if let Some(process) = preferred.process() {
-            let authorized = process.replica.store().auth().changed();
-            self.clients[client].memory.authorized = authorized;
         }
         let (options, intensities) = (&self.ctx.options, &self.ctx.faults.intensities);
         Some(
@@ -277,9 +291,8 @@ impl Simulation {
             }
             Invocation::Write(_) | Invocation::Read(_) => None,
         };
-        process
-            .requests
-            .insert(request, PendingRequest::new(attempt.clone(), submission));
+        let pending = (self.observations).on_arrival(self.ctx.now, attempt, submission);
+        process.requests.insert(request, pending);
         self.checks.before_request(
             self.ctx.now,
             node_index,
@@ -465,6 +478,14 @@ impl Simulation {
         self.ctx.trace(trace::RESPONSE, node_index, digest(&result));
         self.recorder().record_reply(attempt.id());
         let is_refused = is_refusal(&result);
+        if let Some((calls, call)) = self.observations.v3.as_mut().zip(caller.call) {
+            calls.on_response(self.ctx.now, call, &result, v3.as_ref());
+        }
+        let now = self.ctx.now;
+        if let (Some(service), Ok(Response { header, .. })) = (self.service(), &result) {
+            service.on_shown(now, Position::V2(header.revision.0));
+            (v3.iter()).for_each(|&(revision, _)| service.on_shown(now, Position::V3(revision)));
+        }
         if is_refused {
             self.observations.history.on_refusal(operation);
         }
@@ -535,7 +556,7 @@ impl Simulation {
         if let Err(error) = result
             && !matches!(error, RequestError::Store { .. })
         {
-            self.check_service(client, node_index, error)?;
+            self.judge_failure(client, node_index, error)?;
         }
         self.observations
             .history
@@ -598,7 +619,7 @@ impl Simulation {
                 .schedule(delay, Event::request_timeout(client, operation, number));
             return Ok(());
         }
-        self.check_service(client, node_index, &failure)?;
+        self.judge_failure(client, node_index, &failure)?;
         let mut draw = self.link_draw(operation, streams::AFTER_FAILURE | number);
         self.recorder().record_failure(id, failure);
         let site = self.ctx.faults.site(Place::Request(operation), number);
@@ -608,22 +629,6 @@ impl Simulation {
             self.schedule_cancellations(node_index, open);
         }
         Ok(())
-    }
-
-    /// In `calm`, a failed attempt needs a cause. The heal phase has faults of its own.
-    fn check_service(&self, client: usize, node_index: usize, failure: &dyn fmt::Debug) -> Verdict {
-        if !self.judges_service(client) {
-            return Ok(());
-        }
-        (self.observations.service).check_failure(client, node_index, failure)
-    }
-
-    pub(super) fn judges_service(&self, client: usize) -> bool {
-        let options = &self.ctx.options;
-        options.is_calm()
-            && client < options.clients
-            && self.ctx.is_fault_phase()
-            && self.checks.is_enabled()
     }
 
     fn schedule_cancellations(&mut self, node_index: usize, requests: Vec<RequestId>) {
@@ -685,12 +690,13 @@ impl Simulation {
         let begun = self.clients[client].begun;
         let mut draw = self.link_draw(client as u64, streams::THINK_TIME | begun);
         let mean = nanos(self.ctx.options.think);
-        let think = if self.ctx.options.holds_lease(client) {
-            nanos(calm::RENEWAL_PAUSE)
-        } else if draw.percent(self.ctx.options.mix.bursts) {
-            draw.below(BURST_THINK_NANOS_MAX)
-        } else {
-            draw.skewed(mean)
+        let think = match self.ctx.options.role(client) {
+            Role::Holder => nanos(roles::HOLDER_PAUSE),
+            Role::Mover => draw.pick(&roles::MOVER_PAUSE_MILLIS) * 1_000_000,
+            Role::V2 | Role::V3 if draw.percent(self.ctx.options.mix.bursts) => {
+                draw.below(BURST_THINK_NANOS_MAX)
+            }
+            Role::V2 | Role::V3 => draw.skewed(mean),
         };
         self.ctx
             .schedule(Duration::from_nanos(think), Event::next_operation(client));

@@ -6,19 +6,21 @@
 use std::time::Duration;
 
 use quorate_core::replica::{Input, RequestOptions};
-use quorate_core::store::v3::{Call, Notification, Outcome, WatchUpdate};
+use quorate_core::store::v3::{Call, KeyRange, Notification, Outcome, WatchUpdate};
 use quorate_core::store::{Command, Header};
 use quorate_core::{EndReason, RequestId, V2Index, WatchId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::check::model::V3Response;
-use crate::check::progress::service;
+use crate::check::progress::service::{self, Position};
 use crate::check::v3::request::Access;
 use crate::check::{Verdict, Violation, failover_of};
 use crate::marks::Mark;
+use crate::options::Role;
 use crate::rng::Purpose;
 use crate::trace::event::Event;
 use crate::trace::{self, labels};
+use crate::workload::client::StreamKind;
 use crate::workload::v3;
 use crate::world::Simulation;
 use crate::world::session::task_of;
@@ -110,7 +112,7 @@ impl Simulation {
             self.checks
                 .check_v3_response(node_index, call, header, &response)?;
         }
-        if self.judges_service(client) && self.ctx.options.holds_lease(client) {
+        if self.service().is_some() && self.ctx.options.role(client) == Role::Holder {
             service::check_renewal(node_index, &call.request, &response)?;
         }
         self.clients[client].v3.learn(&call.request, &response);
@@ -130,11 +132,15 @@ impl Simulation {
             .expect("the stream is being opened");
         // For a v3 watch, `credit` counts the bytes that the client has yet to give back.
         (state.open, state.credit) = (Some((watch, node_index)), 0);
-        let filter = v3::watch(
+        let mut filter = v3::watch(
             &state.filter,
             state.next,
             &mut self.ctx.draw(Purpose::Watcher, stream, 0),
         );
+        let is_observer = state.kind == StreamKind::Observer;
+        if is_observer {
+            (filter.keys, filter.no_put, filter.no_delete) = (KeyRange::all(), false, false);
+        }
         let credit = state.credit_per_grant().saturating_mul(EVENT_BYTES);
         self.recorder().record_watch(node_index, watch, || {
             labels::truncate(format!("v3 {filter:?}"))
@@ -143,6 +149,11 @@ impl Simulation {
         self.checks
             .on_v3_watch_open(node_index, client as u64, watch, &filter, credit, replica);
         let stream = client as u64;
+        let mut draw = self.ctx.draw(Purpose::Watcher, stream, watch.0);
+        let has_previous = is_observer || draw.percent(50);
+        if let Some(calls) = self.observations.v3.as_mut().filter(|_| has_previous) {
+            calls.on_watch(watch, filter.clone());
+        }
         self.feed_input(
             node_index,
             Input::WatchV3 {
@@ -152,7 +163,7 @@ impl Simulation {
                 credit,
             },
         );
-        if self.ctx.draw(Purpose::Watcher, stream, watch.0).percent(50) {
+        if !has_previous {
             self.feed_input(node_index, Input::OmitPreviousValues { watch });
         }
         self.schedule_progress_request(node_index, watch);
@@ -208,17 +219,30 @@ impl Simulation {
         for watch in watches {
             self.recorder()
                 .record_watch(node_index, watch, || labels::v3_update(update));
-            self.receive_v3_update(node_index, watch, update);
+            if let Some(calls) = &mut self.observations.v3 {
+                calls.on_update(self.ctx.now, watch, update);
+            }
+            self.receive_v3_update(node_index, watch, update)?;
         }
         Ok(())
     }
 
     /// Tracks where the client would resume, as clientv3 does.
-    fn receive_v3_update(&mut self, node_index: usize, watch: WatchId, update: &WatchUpdate) {
+    fn receive_v3_update(
+        &mut self,
+        node_index: usize,
+        watch: WatchId,
+        update: &WatchUpdate,
+    ) -> Verdict {
         let (client, stream) = self
             .nodes
             .watcher(node_index, watch)
             .expect("the watch is open");
+        if let WatchUpdate::Events(batch) = update {
+            self.judge_event(node_index, (client, stream), Position::V3(batch.revision()))?;
+        } else if let WatchUpdate::Ended(reason) = *update {
+            self.judge_watch_end(node_index, reason)?;
+        }
         let is_fault_phase = self.ctx.is_fault_phase();
         let streams = &mut self.clients[client].streams;
         let state = streams
@@ -261,5 +285,6 @@ impl Simulation {
                     .schedule(Duration::from_millis(20), Event::open_watch(client, stream));
             }
         }
+        Ok(())
     }
 }

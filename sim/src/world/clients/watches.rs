@@ -7,11 +7,12 @@ use quorate_core::replica::Input;
 use quorate_core::{EndReason, V2Index, WatchId};
 
 use crate::check::Verdict;
+use crate::check::progress::service::Position;
 use crate::faults::kind::Fault;
 use crate::rng::{Draw, Purpose};
 use crate::trace::event::Event;
 use crate::trace::labels;
-use crate::workload::client::Read;
+use crate::workload::client::{Read, StreamKind};
 use crate::world::Simulation;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
@@ -32,13 +33,12 @@ impl Simulation {
         if state.open.is_some() {
             return Ok(());
         }
-        state.opened += 1;
+        (state.opened, state.opened_at) = (state.opened + 1, self.ctx.now);
         let mut draw = self.ctx.draw(Purpose::Watcher, stream, state.opened);
         let node_index = node_index.unwrap_or_else(|| draw.index(self.nodes.len()));
         let (filter, since, credit) = (state.filter.clone(), state.next, state.credit_per_grant());
-        let once = state.once;
+        let (once, is_v3) = (state.once, state.kind != StreamKind::V2);
         let watch = self.clients.next_watch();
-        let is_v3 = self.ctx.options.uses_v3(client);
         self.coverage
             .on_watch(&self.nodes, node_index, since.filter(|_| !is_v3));
         // The v3 revision is zero until the cluster has activated that API.
@@ -88,6 +88,8 @@ impl Simulation {
         let Some((client, stream)) = self.nodes.watcher(node_index, watch) else {
             return Ok(());
         };
+        let position = Position::V2(event.id.index().0);
+        self.judge_event(node_index, (client, stream), position)?;
         match self.clients[client].on_event(stream, event) {
             Read::On => {}
             Read::Enough => {
@@ -132,12 +134,12 @@ impl Simulation {
         watch: WatchId,
     ) -> Verdict {
         let state = self.clients[client].streams.get(&stream);
-        match state.and_then(|state| state.open) {
-            Some((open, node_index)) if open == watch && self.ctx.options.uses_v3(client) => {
-                self.request_v3_progress(node_index, client, watch)
-            }
-            Some((open, node_index)) if open == watch => {
+        match state.and_then(|state| Some((state.open?, state.kind))) {
+            Some(((open, node_index), StreamKind::V2)) if open == watch => {
                 self.step_replica(node_index, Input::Progress { watch })
+            }
+            Some(((open, node_index), _)) if open == watch => {
+                self.request_v3_progress(node_index, client, watch)
             }
             _ => Ok(()),
         }
@@ -171,7 +173,7 @@ impl Simulation {
         let Some((_, node_index)) = state.open.filter(|&(open, _)| open == watch) else {
             return Ok(());
         };
-        let events = if self.ctx.options.uses_v3(client) {
+        let events = if state.kind != StreamKind::V2 {
             std::mem::take(&mut state.credit)
         } else {
             state.credit += state.credit_per_grant();
@@ -195,6 +197,7 @@ impl Simulation {
         let Some((client, stream)) = process.watches.remove(&watch) else {
             return Ok(());
         };
+        self.judge_watch_end(node_index, reason)?;
         if self.clients[client].on_watch_end(stream, reason, resume) {
             let delay = Duration::from_millis(20);
             self.ctx.schedule(delay, Event::open_watch(client, stream));

@@ -6,6 +6,7 @@ use std::num::NonZeroUsize;
 
 use quorate_core::membership::{ClusterFormat, ClusterOptions, ClusterSecret};
 use quorate_core::replica::{Input, Output};
+use quorate_core::store::Changes;
 use quorate_core::wal::LogPurge;
 use quorate_core::{Config, Duration, Instant, NodeId, Policy, RecoveredState, Replica};
 
@@ -38,6 +39,8 @@ pub(super) struct Member {
     pub(super) work_unit: Duration,
     pub(super) sync_time: Duration,
     pub(super) checkpoint_time: Duration,
+    /// The last checkpoint, which the disk holds in memory until it is durable.
+    checkpoint: Option<Changes>,
     /// Pending inputs, by time of arrival and then by sequence number.
     inbox: BTreeMap<(Instant, u64), Input>,
     busy_until: Instant,
@@ -98,6 +101,7 @@ impl Cluster {
                 work_unit: WORK_UNIT,
                 sync_time: LATENCY,
                 checkpoint_time: LATENCY,
+                checkpoint: None,
                 inbox: BTreeMap::new(),
                 busy_until: now,
                 progress_at: now,
@@ -140,6 +144,7 @@ impl Cluster {
                 Output::Checkpoint(changes) => {
                     let (time, applied) = (self.members[index].checkpoint_time, changes.applied);
                     self.deliver(index, end + time, Input::Checkpointed { applied });
+                    self.members[index].checkpoint = Some(changes);
                 }
                 Output::PurgeLog { index: at, .. } => {
                     let result = LogPurge::Done;
@@ -224,6 +229,7 @@ impl Member {
             check(replica)?;
             replica.handle_input(now, Input::Deadline);
         }
+        (self.checkpoint).take_if(|it| it.applied <= replica.checkpointed());
         outputs.extend(std::iter::from_fn(|| replica.poll_output(now)));
         check(replica)?;
         self.busy_until =

@@ -34,7 +34,8 @@ enum Phase {
     Settle,
     /// The leader's last write reaches only one follower, which will then vote for no other.
     Diverge(usize),
-    Crashed(usize),
+    /// This leader has crashed, when members had installed so many snapshots.
+    Crashed(usize, u64),
     /// The leader of this term has been suspected without reason.
     Suspected(Term),
 }
@@ -82,8 +83,10 @@ impl Failover {
                 cluster.network_mut().heal();
                 self.crash(cluster, leader, draw)?
             }
-            Phase::Crashed(former) => {
-                let is_done = self.has_written || new_leader_sends_snapshot(cluster, former);
+            Phase::Crashed(former, installed) => {
+                let is_done = self.has_written
+                    || cluster.transfers.installed > installed
+                    || new_leader_sends_snapshot(cluster, former);
                 ensure(is_done, "V16", &voters, || {
                     let states = cluster.nodes.describe(&voters);
                     format!("a write still waits {waited:?} after true hints: {states}")
@@ -162,7 +165,7 @@ impl Failover {
             cluster.network_mut().reset(ended, leader, follower);
         }
         self.hint(cluster, leader, &followers, draw);
-        Ok(Phase::Crashed(leader))
+        Ok(Phase::Crashed(leader, cluster.transfers.installed))
     }
 
     /// Gives these followers the hint, and one of them a write.

@@ -16,9 +16,9 @@ use quorate_core::store::v3::{Reply, Request};
 use quorate_core::store::{Consistency, Path, Scope};
 
 use super::Cluster;
-use super::holder::{Holder, call, read_now, write};
+use super::holder::{Holder, Timer, call, read_now, write};
 use crate::check::consistency::linearizability::Invocation;
-use crate::check::expiry::cluster_time::tick;
+use crate::check::expiry::cluster_time::{outage_threshold, tick};
 use crate::check::expiry::ttl;
 use crate::check::progress::liveness;
 use crate::check::{Verdict, ensure};
@@ -26,6 +26,8 @@ use crate::env::clock::Time;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
 use crate::make;
+use crate::marks::Mark;
+use crate::options::Role;
 use crate::rng::{Draw, Purpose};
 
 const HOLDERS_MAX: usize = 3;
@@ -40,6 +42,8 @@ pub(super) struct Outage {
     length: Duration,
     ttl_max: Duration,
     holders: Vec<Holder>,
+    /// The timers that are never renewed, each with the time of its grant.
+    unrenewed: Vec<(Timer, Time)>,
     cleanup: Vec<Invocation>,
     phase: Phase,
     since: Time,
@@ -102,7 +106,7 @@ impl Outage {
         ]);
         let holders = (0..cluster.ctx.options.clients.min(HOLDERS_MAX)).map(|client| {
             let (is_lease, ttl) = (
-                cluster.ctx.options.uses_v3(client),
+                cluster.ctx.options.role(client) != Role::V2,
                 tick * *draw.pick(&[8, 10]),
             );
             let timer = cluster.timer(client as u64, is_lease, ttl);
@@ -133,6 +137,7 @@ impl Outage {
             },
             ttl_max: ttls.fold(ttl_max, Duration::max),
             holders,
+            unrenewed: Vec::new(),
             cleanup: is_idle
                 .then(|| cleanup_requests(cluster))
                 .flatten()
@@ -170,6 +175,9 @@ impl Outage {
                 ttl::check_survived(&cluster.checks.model, &holder.timer.path(), self.cause)?;
             }
         }
+        if self.phase == Phase::After && cluster.checks.is_enabled() {
+            self.check_grace_period(cluster, waited)?;
+        }
         if let Some(phase) = next {
             (self.phase, self.since) = (phase, cluster.ctx.now);
             match phase {
@@ -196,6 +204,30 @@ impl Outage {
             Duration::ZERO
         };
         (self.holders.iter_mut()).try_for_each(|holder| holder.renew(cluster, downtime))
+    }
+
+    /// T11: `waited` after the outage, every timer that is promised a longer grace period exists.
+    fn check_grace_period(&self, cluster: &mut Cluster<'_>, waited: Duration) -> Verdict {
+        // A partition does not affect a lone member.
+        if self.cause == Cause::Partition && cluster.roster.voters().len() == 1 {
+            return Ok(());
+        }
+        let config = cluster.ctx.options.config.clone();
+        let has_restarted = matches!(self.cause, Cause::Crash { .. } | Cause::Restart);
+        // The margins cover the disk writes in flight at its start, and the members' clocks.
+        let margin = config.election_timeout / 2;
+        let length = self.length.saturating_sub(margin);
+        for (timer, _) in &self.unrenewed {
+            if waited + margin < ttl::grace_period(&config, timer.ttl, length, has_restarted) {
+                ttl::check_survived(&cluster.checks.model, &timer.path(), self.cause)?;
+                let is_long = waited > config.election_timeout * 5;
+                cluster
+                    .coverage_mut()
+                    .marks
+                    .add_if(is_long, Mark::LongGrace);
+            }
+        }
+        Ok(())
     }
 
     fn send_cleanup_requests(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
@@ -238,13 +270,14 @@ impl Outage {
     }
 
     /// The probe client reads a remaining time at any member, or starts a TTL that it never renews.
-    fn observe_timers(&self, cluster: &mut Cluster<'_>, draw: &mut Draw) -> Verdict {
+    fn observe_timers(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) -> Verdict {
         let request = if self.phase == Phase::Before {
             // Half of the TTLs are near the longest, so that they fall due in a long grace period.
             let spread = self.ttl_max / *draw.pick(&[1, 8]);
             let ttl = self.ttl_max - draw.duration_below(spread);
             let number = self.steps + HOLDERS_MAX as u64;
             let timer = cluster.timer(number, draw.percent(50), ttl);
+            self.unrenewed.push((timer, cluster.ctx.now));
             // The low byte of a holder's serial is its client number, so this differs from those.
             timer.write(true, (number << 8) + HOLDERS_MAX as u64)
         } else if draw.percent(40) {
@@ -278,6 +311,12 @@ impl Outage {
     }
 
     fn begin(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) {
+        // Only a timer that exists, and does not fall due before time stops, gets a grace period.
+        let config = &cluster.ctx.options.config;
+        let stops_at = cluster.ctx.now + outage_threshold(config) + config.election_timeout / 2;
+        self.unrenewed.retain(|&(timer, granted)| {
+            granted + timer.ttl > stops_at && ttl::is_alive(&cluster.checks.model, &timer.path())
+        });
         let (mut victims, leader) = (cluster.roster.voters(), cluster.nodes.leader());
         draw.shuffle(&mut victims);
         // The fewest members without which there is no quorum: 2 of 3, or 3 of 5.

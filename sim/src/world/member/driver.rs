@@ -395,7 +395,7 @@ impl Simulation {
             Output::WatchUpdate(notification) => self.on_v3_update(node_index, &notification),
             Output::Impairment(impairment) => {
                 self.checks.on_impairment(node_index, impairment);
-                Ok(())
+                impairment.map_or(Ok(()), |it| self.judge_alarm(node_index, &it))
             }
             Output::Free(_) | Output::FreeViews(_) => Ok(()),
             unknown => unreachable!("the simulator does not carry out {unknown:?}"),

@@ -111,6 +111,8 @@ pub(crate) struct PendingRequest {
     pub submission: Option<u64>,
     /// When the client of a v3 write gives up, on the member's clock.
     pub(in crate::world) deadline: Option<quorate_core::Instant>,
+    /// Its number in the record for the black-box checker of v3.
+    pub(in crate::world) call: Option<usize>,
 }
 
 impl PendingRequest {
@@ -119,6 +121,7 @@ impl PendingRequest {
             attempt,
             submission,
             deadline: None,
+            call: None,
         }
     }
 

@@ -29,6 +29,12 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
+    /// Whether a running member has a move that is not finished.
+    pub(in crate::world) fn is_moving(&self) -> bool {
+        let mut processes = self.iter().filter_map(Node::process);
+        processes.any(|it| it.replica.store().auth().move_state().is_some())
+    }
+
     pub(in crate::world) const fn new(all: Vec<Node>, versions: Versions) -> Self {
         Self { all, versions }
     }

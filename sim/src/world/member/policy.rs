@@ -51,7 +51,7 @@ impl MemberPolicy {
             AutoCompaction::Revisions(20),
         ];
         let mode = *draw.pick(&modes);
-        if ctx.options.run.has_v3 && draw.one_in(3) {
+        if ctx.options.run.has_v3 && draw.one_in(3) && !ctx.options.is_watched() {
             policy.auto_compaction = Some(mode);
         }
         // The heal phase expects a leader to stay.
@@ -131,6 +131,8 @@ fn lower_sizes(sizes: &mut Thresholds, lowering: &mut Lowering) {
     lowering.often(&mut sizes.offer_backlog_max, &[0, 1, 4]);
     lowering.often(&mut sizes.scans_per_index, &[0, 1]);
     lowering.often(&mut sizes.matched_rows_max, &[0, 1, 3]);
+    lowering.often(&mut sizes.searched_slices_max, &[1, 2, 4]);
+    lowering.often(&mut sizes.absent_key_bytes_max, &[0, 300]);
     lowering.often(&mut sizes.backup_batch, &[1, 2, 7]);
     lowering.often(&mut sizes.keepalive_batch_max, &[1, 2]);
     lowering.sometimes(&mut sizes.keepalive_interval, &[millis(1)]);

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use quorate_core::Index;
+use quorate_core::raft::Entry;
 use quorate_core::replica::Input;
 
 use crate::check::Verdict;
@@ -23,8 +25,12 @@ pub(crate) struct ProgressReport {
 }
 
 impl Simulation {
-    /// How much longer the checkpoint that begins now takes.
-    pub(in crate::world) fn slow_down_checkpoint(&mut self, node_index: usize) -> Duration {
+    /// How much longer the checkpoint through `applied`, which begins now, takes.
+    pub(in crate::world) fn slow_down_checkpoint(
+        &mut self,
+        node_index: usize,
+        applied: Index,
+    ) -> Duration {
         let (node, stream) = (&self.nodes[node_index], streams::SLOW_CHECKPOINT);
         let (incarnation, site) = (node.incarnation, (Place::Node(node_index), node.jobs));
         let mut draw = (self.ctx).draw(Purpose::Fault, stream | node_index as u64, node.jobs);
@@ -34,8 +40,12 @@ impl Simulation {
         {
             return Duration::ZERO;
         }
-        let time_max = self.ctx.options.checkpoint_time_max();
-        let time = draw.duration_between(time_max / 8, time_max);
+        let replica = self.nodes.replica(node_index);
+        let saved = replica.checkpointed().index.0 + 1..=applied.0;
+        let entries = saved.filter_map(|index| replica.raft().entry(Index(index)));
+        let bytes = entries.map(Entry::weight).sum::<usize>() as u64;
+        let millis = bytes * draw.between(800, 1_200) / self.ctx.options.checkpoint_rate();
+        let time = Duration::from_millis(millis);
         // The final syncs take up to twice as long as the work, and report nothing.
         let interval = time / *draw.pick(&[1, 2, 3]) / (REPORTS + 1);
         // The work is not proportional to the time: this percentage is done after half of it.

@@ -21,7 +21,6 @@ use crate::trace::event::Event;
 use crate::workload::client::Pending;
 use crate::workload::session::{self as workload, ADMIN};
 use crate::world::Simulation;
-use crate::world::member::node::PendingRequest;
 
 impl Simulation {
     pub(in crate::world) fn on_session_event(&mut self, event: SessionEvent) -> Verdict {
@@ -220,9 +219,8 @@ impl Simulation {
         // `on_request` would check the limits of writes, which do not apply yet.
         let process = self.nodes[node_index].running_mut();
         process.next_request_id();
-        process
-            .requests
-            .insert(request, PendingRequest::new(Rc::clone(&attempt), None));
+        let pending = (self.observations).on_arrival(self.ctx.now, &attempt, None);
+        process.requests.insert(request, pending);
         self.checks.witness.on_submit(command);
         self.checks.before_request(
             self.ctx.now,

@@ -112,11 +112,6 @@ pub(super) struct Memory {
     replay: Option<(usize, Watch, WatchOptions)>,
 }
 
-fn recent<T: Clone>(items: &[T], draw: &mut Draw) -> Option<T> {
-    let recent = &items[items.len().saturating_sub(3)..];
-    (!recent.is_empty()).then(|| draw.pick(recent).clone())
-}
-
 impl Tasks<'_> {
     /// Starts a task for `action` at a random member. Returns the task that ends, if any.
     pub(super) fn spawn_action(&mut self, action: Action) -> Option<u64> {
@@ -124,7 +119,7 @@ impl Tasks<'_> {
         let node_index = self.session_member(draw)?;
         if let Action::Disconnect = action {
             let is_running = |task: &Task| self.nodes.is_unpaused(self.ctx.now, task.node_index);
-            return recent(&self.sessions.tasks_where(is_running), draw);
+            return draw.recent(&self.sessions.tasks_where(is_running));
         }
         let (id, link) = self.new_link(node_index, draw);
         let value = Value::from(format!("s{id}").as_str());
@@ -147,6 +142,12 @@ impl Tasks<'_> {
             | Action::Disconnect => 4,
         };
         let mut login = workload::login(&link.auth, admin_percent, draw);
+        if let (Action::Put | Action::Grant, Some(state)) = (action, link.auth.move_state())
+            && draw.percent(50)
+        {
+            // The epoch may have ended, or not have reached this member yet.
+            login = Login::Replayer(ADMIN, (state.epoch + draw.below(3)).saturating_sub(1));
+        }
         let job = self.job_for(action, (node_index, &link), &mut login, value, draw)?;
         let is_stream = matches!(job, Job::Stream(_));
         let is_lasting =
@@ -159,6 +160,15 @@ impl Tasks<'_> {
             self.send_stream_requests(id, draw);
         }
         (lasting.len() > STREAMS_MAX).then(|| lasting[0])
+    }
+
+    /// Has writes arrive around a step of a move, which a client has just sent.
+    pub(in crate::world) fn race_with_move(&mut self) {
+        let mut draw = self.sessions.draw();
+        for _ in 0..ACTIONS / 2 {
+            let at = self.ctx.now + draw.duration_around(Duration::from_millis(5));
+            self.schedule_session(at, SessionEvent::Act(Action::Put));
+        }
     }
 
     pub(super) fn on_lock_acquired(&mut self, ticket: Ticket, draw: &mut Draw) {
@@ -213,7 +223,9 @@ impl Tasks<'_> {
             Action::Edit => Intent::Edit(workload::edit(&link.auth, draw)),
             Action::Call => {
                 let user = match *login {
-                    Login::Password(name, _) | Login::Certificate(name) => Some(name),
+                    Login::Password(name, _)
+                    | Login::Certificate(name)
+                    | Login::Replayer(name, _) => Some(name),
                     Login::Anonymous => None,
                 };
                 workload::call(&value, link.auth.permissions(user), draw)
@@ -236,7 +248,7 @@ impl Tasks<'_> {
             }
             Action::Retry => {
                 let intent;
-                (*login, intent) = recent(&memory.writes, draw)?;
+                (*login, intent) = draw.recent(&memory.writes)?;
                 intent
             }
             Action::OpenStream => return Some(Job::Stream(Stream::new(link.limits))),
@@ -244,7 +256,7 @@ impl Tasks<'_> {
                 let streams = self
                     .sessions
                     .tasks_where(|task| matches!(task.job, Job::Stream(_)));
-                let Some(id) = recent(&streams, draw) else {
+                let Some(id) = draw.recent(&streams) else {
                     return Some(Job::Stream(Stream::new(link.limits)));
                 };
                 self.send_stream_requests(id, draw);
@@ -259,7 +271,7 @@ impl Tasks<'_> {
                 let lease = match kind {
                     LockLease::Fresh => fresh,
                     LockLease::Negative => -fresh,
-                    LockLease::Recent => recent(&memory.lock_leases, draw).unwrap_or(fresh),
+                    LockLease::Recent => draw.recent(&memory.lock_leases).unwrap_or(fresh),
                     LockLease::LastHolder => memory.tickets.last().map_or(fresh, |held| held.lease),
                     LockLease::Unspecified => 0,
                 };
@@ -279,7 +291,7 @@ impl Tasks<'_> {
                 let waiters = self
                     .sessions
                     .tasks_where(|task| matches!(task.job, Job::Contend(_)));
-                let id = recent(&waiters, draw)?;
+                let id = draw.recent(&waiters)?;
                 if let Job::Contend(waiter) = &mut self.sessions.tasks.get_mut(&id)?.job {
                     waiter.is_abandoned = true;
                 }
@@ -292,18 +304,18 @@ impl Tasks<'_> {
                 Intent::Call(Request::Compact(revision))
             }
             Action::Proclaim => {
-                let ticket = recent(&memory.tickets, draw)?;
+                let ticket = draw.recent(&memory.tickets)?;
                 return ticket_use(
                     ticket.update(value.clone()),
                     TicketUse::Proclaim(ticket, value),
                 );
             }
             Action::Resign => {
-                let ticket = recent(&memory.tickets, draw)?;
+                let ticket = draw.recent(&memory.tickets)?;
                 return ticket_use(ticket.delete(), TicketUse::Resign(ticket));
             }
             Action::RevokeLockLease => {
-                Intent::Call(Request::Revoke(recent(&memory.lock_leases, draw)?))
+                Intent::Call(Request::Revoke(draw.recent(&memory.lock_leases)?))
             }
             Action::Leader => {
                 return ticket_use(

@@ -145,7 +145,7 @@ impl Credentials for Login {
     fn identify(&self, auth: &Auth) -> Identity<'_> {
         match self {
             Self::Anonymous => Identity::Anonymous,
-            Self::Certificate(name) => Identity::Certificate(name),
+            Self::Certificate(name) | Self::Replayer(name, _) => Identity::Certificate(name),
             Self::Password(name, password) => match auth.users().get(*name) {
                 Some(user) if user.password == *password => Identity::User(name),
                 Some(_) | None => Identity::Invalid,

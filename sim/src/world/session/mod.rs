@@ -164,6 +164,7 @@ impl Tasks<'_> {
     fn new_link(&mut self, node_index: usize, draw: &mut Draw) -> (u64, Link) {
         let mut limits = StreamLimits::default();
         limits.credit_bytes = *draw.pick(&[1, 600, 600, 2_000, limits.credit_bytes]);
+        limits.combined_bytes_max = *draw.pick(&[300, limits.combined_bytes_max]);
         if draw.one_in(6) {
             limits.unread_max = 2;
         }

@@ -12,7 +12,7 @@ use quorate_core::{Index, RequestError};
 use super::link::Outgoing;
 use super::task::{Context, Flow};
 use crate::check::consistency::linearizability::Invocation;
-use crate::check::session::{Intent, RequestCheck, Submission};
+use crate::check::session::{Intent, Login, RequestCheck, Submission};
 use crate::check::{Verdict, Violation};
 use crate::make;
 use crate::marks::Mark;
@@ -51,7 +51,12 @@ pub(super) fn access(intent: &Intent) -> Access<'_> {
     }
 }
 
-fn need(intent: &Intent) -> Need<'_> {
+fn need<'a>(intent: &'a Intent, login: &Login) -> Need<'a> {
+    if let (Intent::Call(request), Some(epoch)) = (intent, login.epoch())
+        && request.is_write()
+    {
+        return Need::Replay(epoch);
+    }
     match intent {
         Intent::Call(v3::Request::Renew(_)) => Renewal::NEED,
         Intent::Call(request) => Need::Call(request),
@@ -85,7 +90,7 @@ impl Request {
     }
 
     pub(super) fn step(&mut self, cx: &mut Context<'_>) -> Result<Flow, Violation> {
-        let need = need(&self.intent);
+        let need = need(&self.intent, cx.login);
         match &self.phase {
             Phase::Ready => return self.poll(cx),
             Phase::Verifying(auth) => {
@@ -166,6 +171,7 @@ impl Request {
                         RequestCheck::check_denial_has_no_effect(true_state, intent, answer)
                     })?;
                 }
+                cx.mark_if(denial == Denial::Moving, Mark::MoveFenced);
                 self.verdict = Some(Err(denial));
             }
         }

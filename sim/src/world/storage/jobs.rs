@@ -156,6 +156,7 @@ impl Simulation {
     }
 
     pub(in crate::world) fn queue_checkpoint(&mut self, node_index: usize, changes: Changes) {
+        let applied = changes.applied.index;
         let mail = CheckpointMail::Write(Box::new(changes.clone()));
         self.storages[node_index]
             .running_mut()
@@ -163,7 +164,7 @@ impl Simulation {
             .push(mail);
         self.nodes[node_index].running_mut().checkpoint = Some(Checkpointing { changes });
         let latency = self.nodes.sync_latency(&mut self.ctx, node_index) * 4
-            + self.slow_down_checkpoint(node_index)
+            + self.slow_down_checkpoint(node_index, applied)
             + self
                 .storages
                 .hang_left(self.ctx.now, node_index, &CHECKPOINT_FILES);
@@ -294,6 +295,7 @@ impl Simulation {
             self.schedule_storage(node_index, None, Duration::ZERO);
         }
         self.auditor().check_reclaiming(node_index, &space)?;
+        self.storages[node_index].check_no_false_alarm(&self.ctx, node_index)?;
         self.checks.cover_if(has_repaired, Mark::ValuesRepaired);
         // The volume has copied itself in the middle of this step, if `plan_midway_audit` chose to.
         if let Some(midway) = self.storages[node_index].files.take_copy() {

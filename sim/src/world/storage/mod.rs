@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_core::start::{self, Facts, Stage};
+use quorate_core::store::backup::{self, Record};
 use quorate_core::store::{HistoryRequest, SliceId};
 use quorate_core::wal::WalLimits;
 use quorate_core::{BootstrapRecord, Index, LogId, NodeId, RecoveredState, V2Index, Write};
@@ -185,8 +186,17 @@ impl Storages {
                     .expect("an empty volume has space");
             }
             let created = layout.create(wal, draw.next_u64());
-            (created.and_then(|_| layout.finish_formatting()))
-                .expect("an empty volume takes a member");
+            let (mut log, tables) = created.expect("an empty volume takes a member");
+            if options.has_move {
+                let records = [Record::Revision(1), Record::for_move()];
+                let store = backup::load(0, records).expect("an empty store is restored");
+                let rows = store.encode().map(|(key, row)| (key, Some(row)));
+                tables.ingest(None, rows).expect("the volume has space");
+                log.reset(backup::RESTORED_AT)
+                    .expect("the volume has space");
+            }
+            drop((log, tables));
+            layout.finish_formatting().expect("the volume has space");
             if draw.percent(options.intensities.of(Fault::SMALL_VOLUME) * 2 / 3) {
                 let fixed = 5 * wal.segment_bytes + 2 * RESERVE_BYTES;
                 storage
@@ -487,7 +497,9 @@ fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
         run_values_max: *draw.pick(&[1, 4, 32, usual.run_values_max]),
         cached_runs_max: *draw.pick(&[1, usual.cached_runs_max]),
         collection_batch_bytes: *draw.pick(&[1, 2_000, usual.collection_batch_bytes]),
-        step_rows: *draw.pick(&[16, 64, usual.step_rows]),
+        step_rows: *draw.pick(&[4, 16, 64, usual.step_rows]),
+        read_batch_values: *draw.pick(&[1, 3, usual.read_batch_values]),
+        backup_page_bytes: *draw.pick(&[2_000, usual.backup_page_bytes]),
         pack_step_bytes: *draw.pick(&[2_000, usual.pack_step_bytes]),
         prefill_bytes_min: *draw.pick(&[1, usual.prefill_bytes_min]),
         surveyed_bytes_max: *draw.pick(&[200_000, usual.surveyed_bytes_max]),

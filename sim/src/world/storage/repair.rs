@@ -1,9 +1,24 @@
-//! Observes a member's scrub and its repairs, for the scenario in which it loses files.
+//! Observes a member's scrub and its repairs.
 
 use std::time::Duration;
 
 use super::{Storage, Storages};
+use crate::check::{Verdict, ensure};
 use crate::env::file_system::FileKind;
+use crate::faults::kind::Fault;
+use crate::world::event_loop::context::Context;
+
+/// The faults after which a file may be corrupt or unreadable.
+const CORRUPTING: [Fault; 8] = [
+    Fault::BIT_ROT,
+    Fault::ZEROED_RECORDS,
+    Fault::MISDIRECTED_WRITE,
+    Fault::LOST_WRITE,
+    Fault::READ_ERROR,
+    Fault::CORRUPT_SNAPSHOT,
+    Fault::FAILING_FILES,
+    Fault::CORRUPT_FILE,
+];
 
 impl Storage {
     pub(in crate::world) fn scrub_time(&self) -> Duration {
@@ -16,6 +31,19 @@ impl Storage {
             .map(|(_, it)| 1 + it.len() as u64 / piece_bytes);
         let steps = u32::try_from(steps.sum::<u64>()).expect("simulated files are small");
         self.limits.scrub_interval + self.limits.check_interval * 2 * steps
+    }
+
+    /// F6: a member reports no corruption without a cause. The heal phase has causes of its own.
+    pub(super) fn check_no_false_alarm(&self, ctx: &Context, node_index: usize) -> Verdict {
+        let (running, injected) = (self.running(), &ctx.faults.counters);
+        let has_cause = !ctx.is_fault_phase() || CORRUPTING.iter().any(|&it| injected.of(it) > 0);
+        let is_silent = running.metrics.files.corruptions.get() == 0;
+        ensure(has_cause || is_silent, "F6", &[node_index], || {
+            let report = running.shared.corruption();
+            format!(
+                "n{node_index} reports corruption, although no fault has caused any: {report:?}"
+            )
+        })
     }
 
     pub(in crate::world) fn repairs(&self) -> u64 {

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::store::v3::Request;
+use quorate_core::store::Value;
+use quorate_core::store::v3::{Op, Request};
 
 use super::history::{Call, History, Record, Response};
 use super::leases::Leases;
@@ -33,6 +34,8 @@ pub(super) fn check(
 ) -> Verdict {
     let mut acknowledged = BTreeMap::new();
     let mut v2_deadlines = BTreeMap::new();
+    // The earliest time at which a TTL may end at or below each path.
+    let mut path_deadlines = BTreeMap::new();
     for record in &history.records {
         if let Some(revision) = created_revision(record, log)
             && let Some(other) = acknowledged.insert(revision, record)
@@ -42,6 +45,15 @@ pub(super) fn check(
         }
         if let Call::V2Set { key, value, ttl } = &record.call {
             v2_deadlines.extend(ttl.map(|ttl| ((key, value), record.invoked + ttl)));
+        }
+        if let Call::V2Write {
+            path,
+            ttl: Some(ttl),
+        } = &record.call
+        {
+            let deadline = record.invoked + ttl.saturating_sub(history.clock_error);
+            let earliest = path_deadlines.entry(path).or_insert(deadline);
+            *earliest = deadline.min(*earliest);
         }
     }
     let (locks, mut unanswered): (Vec<_>, Vec<_>) =
@@ -63,6 +75,12 @@ pub(super) fn check(
             .iter()
             .any(|lock| lock.invoked <= observed && is_from_lock(lock, events))
         {
+            causes.push(Cause::Other);
+        }
+        let may_have_expired = |(path, deadline): (&&Value, &Time)| {
+            *deadline <= observed && events.iter().all(|it| it.is_delete && is_within(it, path))
+        };
+        if path_deadlines.iter().any(may_have_expired) {
             causes.push(Cause::Other);
         }
         let expiry = match (ended_lease(log, revision, events), &events[..]) {
@@ -103,12 +121,31 @@ fn unexplained_revision(events: &[KeyEvent], observed: Time, deadline: Option<Ti
 
 fn produces(record: &Record, log: &Log, revision: i64, events: &[KeyEvent]) -> bool {
     match (&record.call, events) {
-        (Call::V3(Request::Kv(op)), _) => log.evaluate(revision - 1, op).1 == events,
+        (Call::V3(Request::Kv(op)), [first, ..]) => {
+            // The first test only saves time.
+            may_write(op, &first.kv.key) && log.evaluate(revision - 1, op).1 == events
+        }
+        (Call::V2Write { path, .. }, _) => events.iter().all(|it| is_within(it, path)),
         (Call::V2Set { key, value, .. }, [KeyEvent { kv, .. }]) => {
             (&kv.key, &kv.value, kv.lease) == (key, value, 0)
         }
         _ => false,
     }
+}
+
+fn may_write(op: &Op, key: &Value) -> bool {
+    match op {
+        Op::Range(_) => false,
+        Op::Put(put) => put.key == *key,
+        Op::Delete(delete) => delete.keys.contains(key),
+        Op::Txn(txn) => (txn.success.iter().chain(&txn.failure)).any(|it| may_write(it, key)),
+    }
+}
+
+/// Whether the event's key is at or below the v2 `path`.
+fn is_within(event: &KeyEvent, path: &[u8]) -> bool {
+    let rest = event.kv.key.strip_prefix(path);
+    rest.is_some_and(|rest| matches!(rest, [] | [b'/', ..]) || path == b"/")
 }
 
 /// A lock call creates its key, and deletes it again unless it acquires the lock.

@@ -30,6 +30,13 @@ pub enum Call {
         /// The key's TTL.
         ttl: Option<Duration>,
     },
+    /// Any v2 write. It may change or remove the keys at and below `path`, in one revision.
+    V2Write {
+        /// A key or directory.
+        path: Value,
+        /// The TTL that it may give to a node there.
+        ttl: Option<Duration>,
+    },
     /// A linearizable v2 read of this key.
     V2Get(Value),
 }
@@ -78,6 +85,12 @@ pub struct History {
     pub(super) records: Vec<Record>,
     pub(super) watches: Vec<WatchRecord>,
     pub(super) v2_watches: Vec<Vec<V2Event>>,
+    /// By how much coarse clocks may have shortened a TTL.
+    pub(super) clock_error: Duration,
+    /// Until when the cluster had no trouble that clients should notice.
+    pub(super) calm_until: Time,
+    /// When responses first showed each new term.
+    pub(super) elections: Vec<Time>,
 }
 
 /// A key and its new value, or `None` if it was removed.
@@ -123,6 +136,9 @@ impl History {
             records: Vec::new(),
             watches: Vec::new(),
             v2_watches: Vec::new(),
+            clock_error: Duration::ZERO,
+            calm_until: Time(0),
+            elections: Vec::new(),
         }
     }
 
@@ -159,6 +175,23 @@ impl History {
     /// each key with its new value, or `None` if it was removed.
     pub fn v2_watch(&mut self, events: Vec<(Value, Option<Value>)>) {
         self.v2_watches.push(events);
+    }
+
+    /// The last revision up to which the unfiltered watches have no gap.
+    pub(super) fn last_watched(&self) -> i64 {
+        let mut watches = Vec::from_iter(self.unfiltered_watches());
+        watches.sort_by_key(|watch| watch.filter.start_revision);
+        watches.iter().fold(self.base, |last, watch| {
+            let revisions = watch.updates.iter().map(|(_, update)| update.revision());
+            let is_adjacent = watch.filter.start_revision <= last + 1;
+            revisions.filter(|_| is_adjacent).fold(last, i64::max)
+        })
+    }
+
+    pub(super) fn unfiltered_watches(&self) -> impl Iterator<Item = &WatchRecord> {
+        self.watches.iter().filter(|WatchRecord { filter, .. }| {
+            filter.keys == self.keys && !filter.no_put && !filter.no_delete
+        })
     }
 
     /// The number of calls that have a response.

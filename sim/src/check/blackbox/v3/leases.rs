@@ -27,15 +27,15 @@ struct Lease<'a> {
 impl<'a> Leases<'a> {
     pub(super) fn new(history: &'a History) -> Self {
         let mut leases = Self(BTreeMap::new());
-        for record in &history.records {
-            if let [id] = leases_of(&record.call)[..] {
-                leases.add_record(id, record);
+        for (id, records) in calls_by_lease(history) {
+            for record in records {
+                leases.add_record(id, record, history.clock_error);
             }
         }
         leases
     }
 
-    fn add_record(&mut self, id: i64, record: &'a Record) {
+    fn add_record(&mut self, id: i64, record: &'a Record, clock_error: Duration) {
         let lease = self.0.entry(id).or_default();
         if matches!(record.call, Call::V3(Request::Revoke(_))) {
             lease.revoked_at = earliest(lease.revoked_at, Some(record.invoked));
@@ -50,7 +50,8 @@ impl<'a> Leases<'a> {
             Response::V3(_, Reply::Lease { ttl: ..=0, .. })
             | Response::Rejected(Error::LeaseNotFound) => return self.on_ended(id, *at, None),
             Response::V3(_, Reply::Lease { ttl, .. }) => {
-                let promised = record.invoked + Duration::from_secs(ttl.unsigned_abs());
+                let ttl = Duration::from_secs(ttl.unsigned_abs());
+                let promised = record.invoked + ttl.saturating_sub(clock_error);
                 lease.deadline = lease.deadline.max(promised);
             }
             Response::V3(_, Reply::TimeToLive { .. }) | Response::Locked(..) => {}
@@ -68,7 +69,9 @@ impl<'a> Leases<'a> {
     }
 
     pub(super) fn on_ended(&mut self, id: i64, at: Time, revision: Option<i64>) {
-        let lease = self.0.entry(id).or_default();
+        let Some(lease) = self.0.get_mut(&id) else {
+            return;
+        };
         lease.ended_at = earliest(lease.ended_at, Some(at));
         lease.ended_by_revision = earliest(lease.ended_by_revision, revision);
     }
@@ -113,6 +116,48 @@ impl<'a> Leases<'a> {
         }
         Ok(())
     }
+}
+
+/// For each lease whose ID was granted exactly once: that grant, and the later calls that name it.
+/// An earlier call may rightly miss the lease, so it counts only if it can have had an effect.
+pub(super) fn calls_by_lease(history: &History) -> BTreeMap<i64, Vec<&Record>> {
+    let mut calls = BTreeMap::<_, Vec<_>>::new();
+    for record in &history.records {
+        if let [id] = leases_of(&record.call)[..] {
+            calls.entry(id).or_default().push(record);
+        }
+    }
+    calls.retain(|_, records| {
+        let is_grant = |it: &&&Record| matches!(it.call, Call::V3(Request::Grant { .. }));
+        let grants = Vec::from_iter(records.iter().filter(is_grant));
+        let [
+            Record {
+                response: Some((granted, _)),
+                ..
+            },
+        ] = grants[..]
+        else {
+            return false;
+        };
+        let granted = *granted;
+        records.retain(|it| it.invoked > granted || !misses_lease(it));
+        true
+    });
+    calls
+}
+
+fn misses_lease(record: &Record) -> bool {
+    matches!(
+        record.response,
+        Some((
+            _,
+            Response::Rejected(Error::LeaseNotFound)
+                | Response::V3(
+                    _,
+                    Reply::Lease { ttl: ..=0, .. } | Reply::TimeToLive { granted: 0, .. }
+                )
+        ))
+    )
 }
 
 fn earliest<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {

@@ -29,17 +29,12 @@ impl Log {
                 keys: history.keys.clone(),
                 ..Watch::default()
             },
-            last: history.base,
+            last: history.last_watched(),
             revisions: BTreeMap::new(),
             first_writes: BTreeMap::new(),
             model: Mvcc::default(),
         };
-        let mut watches = Vec::from_iter(history.watches.iter().filter(|watch| {
-            let filter = &watch.filter;
-            filter.keys == history.keys && !filter.no_put && !filter.no_delete
-        }));
-        watches.sort_by_key(|watch| watch.filter.start_revision);
-        for watch in watches {
+        for watch in history.unfiltered_watches() {
             log.merge(watch)?;
         }
         // Replay the events on the model, which derives each key's version and previous state.
@@ -64,12 +59,9 @@ impl Log {
         Ok(log)
     }
 
-    /// Adds the events of an unfiltered watch. It extends `last` only if it starts without a gap.
+    /// Adds the events of an unfiltered watch.
     fn merge(&mut self, watch: &WatchRecord) -> Verdict {
         for (_, update) in &watch.updates {
-            if watch.filter.start_revision <= self.last + 1 {
-                self.last = self.last.max(update.revision());
-            }
             let Update::Events(events) = update else {
                 continue;
             };

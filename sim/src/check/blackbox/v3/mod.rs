@@ -8,22 +8,27 @@
 //! - every other revision has a cause: a call without a response, which takes effect at most once
 //!   (L5), or an expiry that is not early (T1);
 //! - no call saw an older revision than any client had observed before the call began (L3);
-//! - a lease ends once and with all its keys, and a lock is granted only to its oldest key.
+//! - a lease ends once and with all its keys, and a lock is granted only to its oldest key;
+//! - in a calm period, a lease does not end late (T2).
 //!
 //! The `Log` is that past, and the `Order` says when clients first observed each revision. All
-//! clients must share one clock, and write unique values to the keys that v2 calls use. Lease IDs
-//! must not be reused. Compactions, imports and permissions are not modeled.
+//! clients must share one clock, and write unique values to the keys that v2 calls use. Only a lease
+//! whose ID is granted once has promises. Imports are not modeled, and a call that a compaction or a
+//! permission refuses is left out.
 
 mod causes;
 mod history;
+mod lateness;
 mod leases;
 mod log;
 mod order;
+mod recorder;
 mod responses;
 #[cfg(test)]
 mod tests;
 
 pub use history::{Call, Event, History, Response, WatchId};
+pub(crate) use recorder::Recorder;
 
 use self::leases::Leases;
 use self::log::Log;
@@ -40,5 +45,6 @@ pub fn check(history: &History) -> Verdict {
     }
     let mut leases = Leases::new(history);
     causes::check(history, &log, &order, &mut leases)?;
-    leases.check(&log)
+    leases.check(&log)?;
+    lateness::check(history)
 }

@@ -54,8 +54,8 @@ pub(super) fn check(record: &Record, log: &Log, order: &Order) -> Verdict {
                 format!("{record}; the lease's keys are {expected:?}")
             })
         }
-        // A keepalive's header need not be current.
-        (Call::V3(Request::KeepAlive(_)), Response::V3(..)) => Ok(()),
+        // The headers of these need not be current.
+        (Call::V3(Request::KeepAlive(_) | Request::HashKv(_)), Response::V3(..)) => Ok(()),
         (Call::V3(_), Response::V3(revision, _)) => check_not_stale(*revision),
         (Call::Lock { name, lease }, Response::Locked(revision, key)) => {
             check_not_stale(*revision)?;
@@ -122,7 +122,7 @@ pub(super) fn leases_of(call: &Call) -> Vec<i64> {
             | Request::TimeToLive { id, .. },
         )
         | Call::Lock { lease: id, .. } => vec![*id],
-        Call::V3(_) | Call::V2Set { .. } | Call::V2Get(_) => Vec::new(),
+        Call::V3(_) | Call::V2Set { .. } | Call::V2Write { .. } | Call::V2Get(_) => Vec::new(),
     };
     leases.dedup();
     leases

@@ -235,6 +235,44 @@ fn a_lease_lasts_from_its_last_keepalive_unless_it_is_revoked() {
 }
 
 #[test]
+fn in_a_calm_period_a_lease_ends_in_time_unless_there_is_an_election() {
+    let alive = |sent, election: Option<u64>| {
+        let (id, keys) = (LEASE, Vec::new());
+        let call = Call::V3(Request::TimeToLive { id, keys: false });
+        let (ttl, granted) = (0, 1);
+        let response = Response::V3(1, Reply::TimeToLive { ttl, granted, keys });
+        let mut script = Script::new()
+            .grant()
+            .watch(0, &[])
+            .call(sent, call, response);
+        script.0.calm_until = at(20_000);
+        script.0.elections.extend(election.map(at));
+        script.verdict()
+    };
+    assert_eq!([1_503, 1_504].map(|it| alive(it, None)), ["holds", "T2"]);
+    assert_eq!(
+        [8_500, 8_501].map(|it| alive(it, Some(500))),
+        ["holds", "T2"]
+    );
+    assert_eq!(alive(20_000, None), "holds");
+}
+
+#[test]
+fn any_v2_write_explains_one_revision_below_its_path_and_a_later_expiry() {
+    let a = created("/dir/a", "1", 2, 0);
+    let verdict = |path: &str, now| {
+        let (path, ttl) = (path.into(), Some(Duration::from_secs(1)));
+        let script = Script::new().unanswered(10, Call::V2Write { path, ttl });
+        script
+            .watch(now, &[&[creation(&a), deletion(&a, 3)]])
+            .verdict()
+    };
+    assert_eq!(verdict("/dir", 1_010), "holds");
+    assert_eq!(verdict("/dir", 1_009), "L5");
+    assert_eq!(verdict("/di", 1_010), "L5");
+}
+
+#[test]
 fn a_lease_is_reported_missing_only_after_its_end() {
     let missing = |sent| {
         let call = kv_call(put(&created("a", "1", 2, LEASE)));
