@@ -19,6 +19,12 @@ pub(crate) const BACKLOG_BYTES: usize = 64 << 10;
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const PACED_WAIT_MAX: Duration = Duration::from_secs(7);
 
+/// The same if only the leader is slow, which then hands over.
+const HANDOVER_WAIT_MAX: Duration = Duration::from_millis(3_500);
+
+/// With so short a pause, the clients are limited only by the cluster.
+const NO_PAUSE: Duration = Duration::from_millis(2);
+
 /// Clients begin once the cluster has had the time to elect its first leader.
 pub(crate) const WARM_UP: Duration = Duration::from_secs(6);
 
@@ -37,15 +43,25 @@ const TROUBLE: [Fault; 11] = [
 ];
 
 impl Options {
-    /// The bytes of log that a slow checkpoint saves in a second. It is the same on all members,
-    /// since one that is slower than the others must step aside. The slowest takes up to 4 s for
-    /// the largest request of each client, because no pacing could serve more within the timeout,
-    /// and at most 8 s for the whole backlog.
+    /// The bytes of log that a slow checkpoint saves in a second. The slowest takes up to 4 s
+    /// for the largest request of each client, because no pacing could serve more within the
+    /// timeout, and at most 8 s for the whole backlog.
     pub(crate) fn checkpoint_rate(&self) -> u64 {
+        if self.has_one_slow_disk() {
+            // It need not keep up, since a faster member takes over.
+            return BACKLOG_BYTES as u64 / 16;
+        }
         let has_large = self.intensities.is_enabled(Fault::LARGE_REQUEST);
         let per_client = if has_large { 1_024 } else { 340 };
-        let slowest = (self.clients * per_client).max(BACKLOG_BYTES / 8);
+        // Deletes are not paced, and weigh far more beside this backlog than beside production's.
+        let backlog_seconds = if self.think == NO_PAUSE { 3 } else { 8 };
+        let slowest = (self.clients * per_client).max(BACKLOG_BYTES / backlog_seconds);
         (slowest as u64) << (self.run.seed % 3)
+    }
+
+    /// Whether only the first leader's checkpoints are slow.
+    pub(crate) fn has_one_slow_disk(&self) -> bool {
+        self.is_calm() && self.members > 1 && !self.has_move && self.run.seed % 60 == 22
     }
 
     pub(super) fn make_calm(&mut self, draw: &mut Draw) {
@@ -66,8 +82,7 @@ impl Options {
         };
         self.members = *draw.pick(&[1, 3, 3, 3, 5]);
         self.has_move = self.run.has_v3 && draw.percent(40);
-        // With the shortest pause, the clients are limited only by the cluster. A move takes half
-        // a minute, which would then be too many steps.
+        // A move takes half a minute, which would be too many steps without pauses.
         let (clients, millis) = match self.has_move {
             true => *draw.pick(&[(8, 300), (14, 1_000)]),
             false => *draw.pick(&[(8, 2), (8, 100), (14, 300), (48, 2), (48, 1_000)]),
@@ -80,9 +95,26 @@ impl Options {
             let (is_enabled, intensity) = (draw.percent(70), draw.between(30, 100));
             self.set_intensity(fault, if is_enabled { intensity } else { 0 });
         }
-        if draw.percent(50) {
-            self.set_intensity(Fault::SLOW_CHECKPOINT, 100);
+        // The default sweep has the calm seeds that end in 2, so these two are among them.
+        let is_crowded = self.run.seed % 30 == 12 && !self.has_move;
+        if self.has_one_slow_disk() {
+            self.set_intensity(Fault::LARGE_REQUEST, 100);
+            (self.clients, self.think) = (8, NO_PAUSE);
+            self.client_timeout = HANDOVER_WAIT_MAX;
+        } else if is_crowded {
+            // Most clients then wait with a large write, which small ones must pass.
+            self.set_intensity(Fault::LARGE_REQUEST, 100);
+            (self.clients, self.think) = (24, NO_PAUSE);
             self.client_timeout = PACED_WAIT_MAX;
+        } else if draw.percent(40) {
+            self.client_timeout = PACED_WAIT_MAX;
+        } else {
+            return;
+        }
+        self.set_intensity(Fault::SLOW_CHECKPOINT, 100);
+        if self.think == NO_PAUSE {
+            // A member that returns to a saturated disk cannot catch up, and rightly steps aside.
+            self.set_intensity(Fault::SHUTDOWN, 0);
         }
     }
 }

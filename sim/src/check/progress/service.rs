@@ -3,6 +3,8 @@
 //! * **calm.** No call or watch fails or times out, unless its member stops meanwhile. A watcher
 //!   that keeps reading gets each event in time. A lease that its holder keeps renewing does not
 //!   end. No member reports that it is unhealthy.
+//!
+//! A member whose disk is slower than the others' sends its clients away, so only theirs count.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,6 +15,12 @@ use quorate_core::store::v3::{Reply, Request};
 use crate::check::model::V3Response;
 use crate::check::{Verdict, ensure};
 use crate::env::clock::Time;
+
+/// A median is judged from this many puts on.
+const PUTS_MIN: usize = 10;
+
+/// Half of the small puts may take this long even if large ones take no longer.
+const SMALL_WAIT: Duration = Duration::from_millis(150);
 
 /// A place in the order of changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,8 +35,12 @@ pub(crate) struct Service {
     sent: BTreeMap<usize, Time>,
     /// When each node began to serve. One that is stopping or down is missing.
     serving_since: BTreeMap<usize, Time>,
+    /// The node whose disk is slower than the others', and which must therefore step aside.
+    pub slow: Option<usize>,
     /// When a response first showed each position.
     shown: BTreeMap<Position, Time>,
+    /// The sorted waits of small puts, and of large ones.
+    puts: [Vec<Duration>; 2],
 }
 
 impl Service {
@@ -57,15 +69,37 @@ impl Service {
     ) -> Verdict {
         let (sent, serving_since) = (self.sent[&client], self.serving_since.get(&node_index));
         let has_stopped = serving_since.is_none_or(|&since| since > sent);
-        ensure(has_stopped, "calm", &[node_index], || {
+        let may_fail = has_stopped || self.slow == Some(node_index);
+        ensure(may_fail, "calm", &[node_index], || {
             format!("the call that c{client} sent to n{node_index} at {sent} fails: {failure:?}")
+        })
+    }
+
+    /// The current attempt of `client` has put a value of so many `bytes`. While large puts wait,
+    /// small ones pass them.
+    pub(crate) fn check_put(&mut self, client: usize, bytes: usize, now: Time) -> Verdict {
+        let waits = match bytes {
+            _ if self.slow.is_some() => return Ok(()),
+            ..64 => &mut self.puts[0],
+            1_024.. => &mut self.puts[1],
+            _ => return Ok(()),
+        };
+        let wait = now.since(self.sent[&client]);
+        waits.insert(waits.partition_point(|&it| it < wait), wait);
+        let median = |waits: &Vec<_>| (waits.len() >= PUTS_MIN).then(|| waits[waits.len() / 2]);
+        let [Some(small), Some(large)] = self.puts.each_ref().map(median) else {
+            return Ok(());
+        };
+        ensure(small <= SMALL_WAIT.max(large / 2), "calm", &[], || {
+            format!("half of the small puts take {small:?}, and of the large ones {large:?}")
         })
     }
 
     /// A node has ended a watch, or reports that it is unhealthy.
     pub(crate) fn check_alarm(&self, node_index: usize, alarm: &dyn fmt::Debug) -> Verdict {
         let is_stopping = !self.serving_since.contains_key(&node_index);
-        ensure(is_stopping, "calm", &[node_index], || {
+        let has_cause = is_stopping || self.slow == Some(node_index);
+        ensure(has_cause, "calm", &[node_index], || {
             format!("n{node_index} sends its clients away: {alarm:?}")
         })
     }
@@ -79,7 +113,8 @@ impl Service {
         wait_max: Duration,
     ) -> Verdict {
         let due = self.shown.get(&position).map_or(now, |&at| at.max(opened));
-        ensure(now.since(due) <= wait_max, "calm", &[node_index], || {
+        let is_in_time = now.since(due) <= wait_max || self.slow == Some(node_index);
+        ensure(is_in_time, "calm", &[node_index], || {
             format!("a watch at n{node_index} gets {position:?} only now, and not at {due}")
         })
     }

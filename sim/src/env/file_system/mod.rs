@@ -99,6 +99,8 @@ pub(crate) enum Fullness {
     None,
     /// All that was free. The member can reuse what it frees.
     Full,
+    /// All of a volume that holds only the log, and whatever the member frees there.
+    Log,
     /// All but this many bytes for the log, and as many for the other files. No reserve fits.
     AllBut(u64),
 }
@@ -325,7 +327,7 @@ impl SimFileSystem {
         if state.fullness != fullness {
             state.fullness = fullness;
             state.free = match fullness {
-                Fullness::None | Fullness::Full => 0,
+                Fullness::None | Fullness::Full | Fullness::Log => 0,
                 Fullness::AllBut(bytes) => bytes,
             };
             state.free_for_log = state.free;
@@ -470,7 +472,7 @@ impl State {
 
     fn pool(&mut self, kind: FileKind) -> Option<&mut u64> {
         match self.fullness {
-            Fullness::None => None,
+            Fullness::None | Fullness::Log => None,
             Fullness::AllBut(_) if kind == FileKind::Log => Some(&mut self.free_for_log),
             Fullness::Full | Fullness::AllBut(_) => Some(&mut self.free),
         }
@@ -479,7 +481,7 @@ impl State {
     fn available(&mut self, kind: FileKind) -> u64 {
         let available = self.capacity.saturating_sub(self.used);
         match (self.fullness, kind) {
-            (Fullness::AllBut(_), FileKind::Reserve) => 0,
+            (Fullness::AllBut(_), FileKind::Reserve) | (Fullness::Log, FileKind::Log) => 0,
             _ => self
                 .pool(kind)
                 .map_or(available, |free| available.min(*free)),

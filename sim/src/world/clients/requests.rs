@@ -553,6 +553,7 @@ impl Simulation {
                 .on_abandoned_response(operation, node_index, invocation, result);
         }
         self.recorder().record_response(attempt.id(), result);
+        self.judge_put(client, invocation)?;
         if let Err(error) = result
             && !matches!(error, RequestError::Store { .. })
         {

@@ -3,8 +3,10 @@
 use std::fmt;
 
 use quorate_core::EndReason;
+use quorate_core::store::{Content, Operation};
 
 use crate::check::Verdict;
+use crate::check::consistency::linearizability::Invocation;
 use crate::check::progress::service::{Position, Service};
 use crate::world::Simulation;
 
@@ -26,6 +28,17 @@ impl Simulation {
         let is_probe = client == self.ctx.probe_client();
         let service = self.service().filter(|_| !is_probe);
         service.map_or(Ok(()), |it| it.check_failure(client, node_index, failure))
+    }
+
+    pub(super) fn judge_put(&mut self, client: usize, invocation: &Invocation) -> Verdict {
+        let now = self.ctx.now;
+        if let (Some(service), Invocation::Write(command)) = (self.service(), invocation)
+            && let Operation::Put(put) = &command.operation
+            && let Content::Value(value) = &put.content
+        {
+            service.check_put(client, value.len(), now)?;
+        }
+        Ok(())
     }
 
     pub(in crate::world) fn judge_alarm(

@@ -26,6 +26,7 @@ pub(in crate::world) enum Topic {
     ReplacedVoter = 2,
     Replacement = 3,
     RefusalOfRemoved = 4,
+    DemotionOfNewcomer = 5,
 }
 
 impl Topic {
@@ -138,6 +139,22 @@ impl Simulation {
             self.step_replica(from, Input::Removed)?;
         }
         Ok(is_refused)
+    }
+
+    /// Sometimes demotes a new member just before the leader hears from it, so that the request
+    /// races with its automatic promotion.
+    pub(in crate::world) fn demote_newcomer(&mut self, leader: usize, from: usize) -> Verdict {
+        let (id, raft) = (self.nodes[from].id, self.nodes.replica(leader).raft());
+        let member = raft.membership().members().get(&id);
+        let is_chosen = member.is_some_and(|it| it.auto_promote)
+            && raft.is_leader()
+            && self.ctx.is_fault_phase()
+            && self.ctx.faults.is_enabled(Fault::CONCURRENT_CHANGES)
+            && Topic::DemotionOfNewcomer.draw(&self.ctx).one_in(12);
+        match is_chosen {
+            true => self.submit_to(leader, MembershipChange::Demote { id }),
+            false => Ok(()),
+        }
     }
 
     fn pick_receiver(&self, draw: &mut Draw) -> Option<usize> {

@@ -1,7 +1,8 @@
 //! Scenario: followers get hints that their leader is gone, several times in a row (V16).
 //!
 //! After true hints, a write pauses for less than half an election timeout. False ones cause no
-//! election if only a minority has them, or if the leader responds.
+//! election if only a minority has them, or if the leader responds. A transfer of leadership to a
+//! member that is gone pauses writes for one election timeout (M8).
 
 use std::time::Duration;
 
@@ -36,6 +37,9 @@ enum Phase {
     Diverge(usize),
     /// This leader has crashed, when members had installed so many snapshots.
     Crashed(usize, u64),
+    /// This leader's last write does not reach this follower, which is about to be its successor.
+    Behind(usize, usize),
+    Transferring,
     /// The leader of this term has been suspected without reason.
     Suspected(Term),
 }
@@ -94,7 +98,21 @@ impl Failover {
                 cluster.start(former);
                 Phase::Settle
             }
-            Phase::Suspected(_) if waited < timeout_max => return Ok(false),
+            Phase::Behind(leader, target) => {
+                cluster.abandon(0)?;
+                cluster.transfer_leadership(leader, target)?;
+                self.has_written = false;
+                cluster.send_write_probe(leader);
+                Phase::Transferring
+            }
+            Phase::Suspected(_) | Phase::Transferring if waited < timeout_max => return Ok(false),
+            Phase::Transferring => {
+                ensure(self.has_written, "M8", &voters, || {
+                    format!("a write waits {waited:?} for a successor that is gone")
+                })?;
+                cluster.network_mut().heal();
+                Phase::Settle
+            }
             Phase::Suspected(term) => {
                 let current = cluster.nodes.leader_of(&voters).map(|(term, _)| term);
                 ensure(
@@ -125,7 +143,7 @@ impl Failover {
         let (timeout, mut followers) = (cluster.ctx.timeout_max() / 2, cluster.roster.voters());
         followers.retain(|&it| it != leader);
         draw.shuffle(&mut followers);
-        match draw.below(5) {
+        match draw.below(6) {
             0 => return self.crash(cluster, leader, draw),
             1 | 2 => {
                 for &follower in &followers[1..] {
@@ -133,6 +151,12 @@ impl Failover {
                 }
                 cluster.send_request(0, cluster.unique_write(0), leader);
                 return Ok(Phase::Diverge(leader));
+            }
+            5 => {
+                cluster.set_round_trip(timeout / 300)?;
+                cluster.network_mut().cut_between(leader, followers[0]);
+                cluster.send_request(0, cluster.unique_write(0), leader);
+                return Ok(Phase::Behind(leader, followers[0]));
             }
             // The leader responds, though perhaps only after a heartbeat interval.
             3 => cluster.set_round_trip(timeout / *draw.pick(&[6, 30, 300]))?,

@@ -185,7 +185,7 @@ impl Outage {
                 Phase::After => {
                     cluster.network_mut().heal();
                     let at = cluster.ctx.now + draw.duration_below(timeout_max * 4);
-                    self.next_election = draw.percent(50).then_some(at);
+                    self.next_election = draw.percent(70).then_some(at);
                 }
                 Phase::Abandoned if draw.percent(60) => cluster.finish(),
                 Phase::Idle | Phase::Grant | Phase::Before | Phase::Abandoned => {}
@@ -241,7 +241,8 @@ impl Outage {
         Ok(())
     }
 
-    /// Restarts members and moves leadership while idle, and at most once in the grace period.
+    /// Restarts members and moves leadership while idle. In the grace period, it moves leadership
+    /// or pauses all members for a short second outage, at most once.
     fn disturb(&mut self, cluster: &mut Cluster<'_>, draw: &mut Draw) -> Verdict {
         let node_index = *draw.pick(&cluster.roster.voters());
         let is_due = match self.phase {
@@ -256,6 +257,15 @@ impl Outage {
             Phase::After => self.next_election.is_some_and(|at| at <= cluster.ctx.now),
             Phase::Grant | Phase::Before | Phase::During | Phase::Abandoned => false,
         };
+        if is_due && self.phase == Phase::After && draw.percent(50) {
+            let until = cluster.ctx.now + outage_threshold(&cluster.ctx.options.config) * 5 / 4;
+            for node_index in cluster.roster.voters() {
+                let node = cluster.node_mut(node_index);
+                node.paused_until = node.paused_until.max(until);
+            }
+            self.next_election = None;
+            return Ok(());
+        }
         let is_ready =
             is_due && cluster.is_unpaused(node_index) && cluster.nodes[node_index].may_lead();
         let leader = cluster

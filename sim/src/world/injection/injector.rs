@@ -175,7 +175,6 @@ impl Injector<'_> {
         self.ctx
             .faults
             .record(injection.fault, Place::Node(node_index), injection.count);
-        self.storages[node_index].files.set_fullness(Fullness::Full);
         let mut until = self.ctx.now + Duration::from_nanos(injection.draw.skewed(2 * timeout_max));
         // Sometimes keep it full long enough for a leader to find no successor and refuse writes.
         let stream = streams::LONG_FULL_DISK | node_index as u64;
@@ -185,6 +184,8 @@ impl Injector<'_> {
         if draw.one_in(2) {
             until = until + Duration::from_nanos(draw.skewed(extra_timeouts * timeout_max));
         }
+        let fullness = *draw.pick(&[Fullness::Full, Fullness::Full, Fullness::Log]);
+        self.storages[node_index].files.set_fullness(fullness);
         self.ctx.queue.push(until, Event::disk_freed(node_index));
     }
 

@@ -85,6 +85,7 @@ impl Simulation {
         if self.refuse_removed(from, to)? || !self.admits(from, to, &message.body)? {
             return Ok(());
         }
+        self.demote_newcomer(to, from)?;
         self.nodes.allow_activation(&self.ctx, to);
         let from_id = self.nodes[from].id;
         let local = self.nodes[to].clock.read(self.ctx.now);

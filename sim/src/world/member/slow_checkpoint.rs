@@ -31,6 +31,13 @@ impl Simulation {
         node_index: usize,
         applied: Index,
     ) -> Duration {
+        if self.ctx.options.has_one_slow_disk() {
+            let (slow, leader) = (&mut self.observations.service.slow, self.nodes.leader());
+            *slow = slow.or(leader);
+            if *slow != Some(node_index) {
+                return Duration::ZERO;
+            }
+        }
         let (node, stream) = (&self.nodes[node_index], streams::SLOW_CHECKPOINT);
         let (incarnation, site) = (node.incarnation, (Place::Node(node_index), node.jobs));
         let mut draw = (self.ctx).draw(Purpose::Fault, stream | node_index as u64, node.jobs);
@@ -44,7 +51,8 @@ impl Simulation {
         let saved = replica.checkpointed().index.0 + 1..=applied.0;
         let entries = saved.filter_map(|index| replica.raft().entry(Index(index)));
         let bytes = entries.map(Entry::weight).sum::<usize>() as u64;
-        let millis = bytes * draw.between(800, 1_200) / self.ctx.options.checkpoint_rate();
+        // The rate is exact, since a member that is a little slower for long must step aside.
+        let millis = bytes * 1_000 / self.ctx.options.checkpoint_rate();
         let time = Duration::from_millis(millis);
         // The final syncs take up to twice as long as the work, and report nothing.
         let interval = time / *draw.pick(&[1, 2, 3]) / (REPORTS + 1);

@@ -45,6 +45,8 @@ struct Drill {
     /// The uncommitted writes, each with its size.
     log: VecDeque<(AccountId, usize)>,
     paused_at: Instant,
+    /// The bystander keeps this many open beside its calls.
+    watches: usize,
 }
 
 pub(super) fn run(draw: &mut Draw) -> Verdict {
@@ -63,7 +65,9 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
         streams: BTreeMap::new(),
         log: VecDeque::new(),
         paused_at: Instant::default(),
+        watches: *draw.pick(&[0, 70]),
     };
+    drill.clients[BYSTANDER].queued = vec![Call::Lasting; drill.watches].into();
     let pause = *draw.pick(&[0, 20, TICKS_MAX]);
     let mut ticks = 0..TICKS_MAX;
     while drill.has_burst()
@@ -104,7 +108,8 @@ impl Drill {
         self.now = self.now + TICK + self.lag;
         self.admission.record_lag(self.now, self.lag);
         let bystander = &mut self.clients[BYSTANDER];
-        if bystander.connection.as_ref().is_none_or(|it| it.open == 0) {
+        let open = bystander.connection.as_ref().map_or(0, |it| it.open);
+        if bystander.queued.is_empty() && open == self.watches {
             bystander.queued.push_back(Call::Put(100_000));
         }
         // Between turns the bystander would be idle, and could rightly be sent away.
@@ -150,6 +155,10 @@ impl Drill {
                 self.open(client, (account, allowance.stream_bytes), call, arrived)?;
             }
         }
+        let is_served = client != BYSTANDER || connection.backlog.is_empty();
+        ensure(is_served, "B15", &[], || {
+            format!("a lone call does not start beside {} watches", self.watches)
+        })?;
         self.fill_backlog(&mut connection, self.clients[client].link_bytes);
         self.clients[client].connection = Some(connection);
         Ok(())

@@ -239,7 +239,7 @@ impl Drill {
                 admission.on_no_input(now, id);
             }
             let may_go_on = if stream.client == BYSTANDER && !self.is_overloaded {
-                stream.stage == Stage::Commit
+                matches!(stream.stage, Stage::Commit | Stage::Nothing)
                     || waited.min(now.since(self.paused_at)) <= BYSTANDER_WAIT_MAX
             } else if let Some(place) = stream.place.filter(|_| waited >= WAIT_MAX) {
                 stream.since = now;
