@@ -155,6 +155,28 @@ mod tests {
     }
 
     #[test]
+    fn small_puts_must_pass_large_ones_that_wait() {
+        let verdict = |(small, large)| {
+            let mut service = Service::default();
+            service.on_send(Time(0), 7);
+            let mut puts = [(1, small), (2_000, large)].repeat(PUTS_MIN).into_iter();
+            let at = |millis| Time(0) + Duration::from_millis(millis);
+            id_of(&puts.try_for_each(|(bytes, millis)| service.check_put(7, bytes, at(millis))))
+        };
+        let waits = [(150, 150), (200, 400), (200, 399)];
+        assert_eq!(waits.map(verdict), ["holds", "holds", "calm"]);
+    }
+
+    #[test]
+    fn a_keepalive_must_renew_its_lease() {
+        let verdict = |ttl| {
+            let response = (1, Ok(Reply::Lease { id: 1, ttl }));
+            id_of(&check_renewal(0, &Request::KeepAlive(1), &response))
+        };
+        assert_eq!([5, 0].map(verdict), ["holds", "calm"]);
+    }
+
+    #[test]
     fn an_event_is_due_once_a_response_has_shown_it_and_its_watch_is_open() {
         let (mut service, position) = (Service::default(), Position::V3(4));
         service.on_shown(Time(10), position);

@@ -7,11 +7,13 @@
 //!   kept all its data.
 //! * **O4.** Among half of the voters, the one that is ranked first has every committed entry.
 
+use std::cmp::Reverse;
+
 use quorate_core::membership::{Handshake, Rejection};
 use quorate_core::{DiskId, MemberIdentity};
 
 use crate::check::{Verdict, ensure};
-use crate::rng::{Draw, Purpose};
+use crate::rng::Purpose;
 use crate::world::cluster::churn::pick;
 use crate::world::cluster::connections::Connections;
 use crate::world::member::node::identity;
@@ -39,7 +41,12 @@ impl Auditor<'_> {
         if draw.one_in(RECOVERY_EVERY) {
             self.storages.check_replacement(recipient, &mut draw)?;
         }
-        self.check_ranking(&mut draw)
+        let mut voters = self.roster.voters();
+        draw.shuffle(&mut voters);
+        (0..voters.len()).try_for_each(|_| {
+            voters.rotate_left(1);
+            self.check_ranking(&voters[..voters.len().div_ceil(2)])
+        })
     }
 
     fn check_notices(&self, survivor: usize, recipient: usize) -> Verdict {
@@ -82,15 +89,16 @@ impl Auditor<'_> {
         Ok(())
     }
 
-    fn check_ranking(&self, draw: &mut Draw) -> Verdict {
-        let mut survivors = self.roster.voters();
-        draw.shuffle(&mut survivors);
-        survivors.truncate(survivors.len().div_ceil(2));
+    fn check_ranking(&self, survivors: &[usize]) -> Verdict {
         let is_intact = |&it: &usize| self.nodes.is_running(it) && !self.nodes[it].is_impaired();
         if !survivors.iter().all(is_intact) {
             return Ok(());
         }
-        let rank = |&&it: &&usize| self.nodes.replica(it).status().recovery_rank();
+        // Of those with the same rank, an operator could choose the one with the shortest log.
+        let rank = |&&it: &&usize| {
+            let status = self.nodes.replica(it).status();
+            (status.recovery_rank(), Reverse(status.last))
+        };
         let best = *survivors
             .iter()
             .max_by_key(rank)
@@ -104,7 +112,7 @@ impl Auditor<'_> {
         ensure(
             has_all || self.roster.is_changing(),
             "O4",
-            &survivors,
+            survivors,
             || format!("n{best} is ranked first among {survivors:?}, but lacks {committed}"),
         )
     }
