@@ -169,8 +169,9 @@ impl Drill {
         ensure(bytes <= HEAP_BYTES_MAX.cast_signed(), "memory", &[], || {
             let store = self.cluster.members[0].replica.store();
             format!(
-                "at request {}, a member with {} keys has allocated {bytes} bytes; its limit of \
-                 {TOTAL_BYTES} leaves it {HEAP_BYTES_MAX}",
+                "in the drill of memory, after request {}, a member that now has {} keys has \
+                 allocated {bytes} bytes; the program and the allocator leave it \
+                 {HEAP_BYTES_MAX} of {TOTAL_BYTES}",
                 self.requests,
                 store.key_count()
             )
