@@ -2,8 +2,8 @@
 //!
 //! In a *mixed* run, whose name has the prefix `v3-`, every second client uses the v3 API, on the
 //! v2 clients' keys and others. These runs add restricted clients, and have the black-box checker
-//! of v3 instead of that of v2. Their write transactions read past revisions only if the run reaches
-//! no history limit, because the model cannot predict whether such a limit fails the transaction.
+//! of v3 instead of that of v2. Their write transactions read past revisions only if the run
+//! reaches no history limit, because the model cannot predict whether such a limit fails one.
 
 pub(crate) mod calm;
 pub(crate) mod mix;

@@ -12,9 +12,9 @@
 //! - in a calm period, a lease does not end late (T2).
 //!
 //! The `Log` is that past, and the `Order` says when clients first observed each revision. All
-//! clients must share one clock, and write unique values to the keys that v2 calls use. Only a lease
-//! whose ID is granted once has promises. Imports are not modeled, and a call that a compaction or a
-//! permission refuses is left out.
+//! clients must share one clock, and write unique values to the keys that v2 calls use. Only a
+//! lease whose ID is granted once has promises. Imports are not modeled, and a call that a
+//! compaction or a permission refuses is left out.
 
 mod causes;
 mod history;
