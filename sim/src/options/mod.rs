@@ -266,7 +266,7 @@ pub struct Options {
     pub has_move: bool,
 }
 
-/// What a client does.
+/// A client's job in the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     V2,

@@ -40,7 +40,7 @@ pub(crate) struct Memory {
     keys: BTreeMap<Value, KeyValue>,
     /// The last lease that it has seen alive.
     pub(super) lease: Option<i64>,
-    /// What its requests have named, oldest first. The leases may have ended.
+    /// The keys, ranges and leases of its requests, oldest first. The leases may have ended.
     used_keys: Vec<Value>,
     used_ranges: Vec<KeyRange>,
     used_leases: Vec<i64>,

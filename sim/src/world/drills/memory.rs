@@ -37,7 +37,7 @@ const LEASE: i64 = 1;
 
 struct Drill {
     cluster: Cluster,
-    /// What the thread had allocated before the member started.
+    /// The bytes that the thread had allocated before the member started.
     bytes_before: isize,
     requests: u64,
 }

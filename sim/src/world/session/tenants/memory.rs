@@ -128,7 +128,7 @@ impl Budget {
         self.sum(|it| it.connection.bytes())
     }
 
-    /// What the clients hold or wait for.
+    /// The bytes that the clients hold or wait for.
     fn wanted(&self) -> usize {
         self.held() + self.sum(|it| it.connection.waiting.map_or(0, |(_, charge)| charge.bytes))
     }
