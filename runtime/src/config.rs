@@ -129,7 +129,7 @@ impl Options {
             token: "etcd-cluster".to_owned(),
             join: false,
             permit: Permit::Unneeded,
-            cluster_format: ClusterFormat::MAX,
+            cluster_format: ClusterFormat::DEFAULT,
             leader_priority: 0,
             completes_start: true,
             peer_listen: Vec::new(),

@@ -52,11 +52,15 @@ impl ClusterFormat {
     pub const V4: Self = Self(4);
     /// Followers may commit entries, and members may store large values in separate files.
     pub const V5: Self = Self(5);
+    /// The state hash covers digests of large values, and an idle log advances less often.
+    pub const V6: Self = Self(6);
     /// The lowest format that every peer must support. A leader that finds a lower one, as in a new
     /// cluster or in the data of an old release, activates this one without asking its peers.
     pub const MIN: Self = Self::V5;
     /// The highest format that this version supports.
-    pub const MAX: Self = Self::V5;
+    pub const MAX: Self = Self::V6;
+    /// The highest format that a member offers unless it is configured otherwise.
+    pub const DEFAULT: Self = Self::V5;
 }
 
 impl Default for ClusterFormat {

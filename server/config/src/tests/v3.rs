@@ -85,7 +85,7 @@ fn unusable_settings_are_refused() {
          newest version on their data directories without that flag",
     );
     check_refused(
-        &["--cluster-format=6"],
-        "--cluster-format=6: expected a format of at most 5",
+        &["--cluster-format=7"],
+        "--cluster-format=7: expected a format of at most 6",
     );
 }
