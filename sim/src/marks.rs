@@ -203,6 +203,7 @@ marks! {
     UpgradedFormat3 Due "upgraded-format-3" "this version starts on a stopped format 3 cluster",
     UpgradedFormat4 Due "upgraded-format-4" "this version starts on a stopped format 4 cluster",
     UpgradedByMajority Due "upgraded-by-majority" "format 5 is activated without some member",
+    UpgradedRolling Due "upgraded-rolling" "format 6 is activated under faults, after a rollback",
     // Beyond the fault model.
     DamageRefused Beyond "damage-refused" "a member refuses to start from a corrupt disk",
     NoCore Beyond "no-core" "no majority has an intact log",

@@ -1,5 +1,6 @@
 //! Routes each event to its handler.
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Input;
 
 use crate::check::Verdict;
@@ -162,7 +163,7 @@ impl Simulation {
         self.ctx.fault_phase_ended = Some(self.ctx.now);
         self.ctx.faults.stop();
         self.network.heal();
-        self.upgrade_all();
+        self.upgrade_all(ClusterFormat::MAX);
         (0..self.nodes.len()).for_each(|node_index| self.end_faults(node_index));
         self.restore_timeouts();
         self.heal = Some(Heal::begin(&mut Cluster::new(self)));

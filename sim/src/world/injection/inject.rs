@@ -105,7 +105,7 @@ impl Simulation {
                 let versions = &mut self.nodes.versions;
                 match versions.change(&self.roster, &in_service, node_index, draw) {
                     Some(UpgradeStep::Restart(changed)) => return self.shut_down(changed),
-                    Some(UpgradeStep::ReplaceAll) => self.upgrade_all(),
+                    Some(UpgradeStep::ReplaceAll(format)) => self.upgrade_all(format),
                     None => {}
                 }
             }

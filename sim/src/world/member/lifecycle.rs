@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::{Input, PurgeStage};
 use quorate_core::{Policy, Replica};
 
@@ -386,11 +387,14 @@ impl Simulation {
         }
     }
 
-    /// Kills all old versions at once, so that none of them runs beside this version.
-    pub(in crate::world) fn upgrade_all(&mut self) {
-        self.nodes.versions.retire_old_versions();
+    /// Kills all versions below `format` at once, so that no old one runs beside this version.
+    pub(in crate::world) fn upgrade_all(&mut self, format: ClusterFormat) {
+        let has_rolled = self.nodes.versions.has_finished_rolling(&self.roster);
+        self.checks.cover_if(has_rolled, Mark::UpgradedRolling);
+        self.nodes.versions.install_everywhere(format);
         for node_index in 0..self.nodes.len() {
-            if !self.nodes.versions.install_next(node_index) || !self.nodes.is_running(node_index) {
+            let is_older = self.nodes.versions[node_index].running < format;
+            if !is_older || !self.nodes.is_running(node_index) {
                 continue;
             }
             // Unequal downtimes often leave a bare majority to activate the format.

@@ -5,7 +5,8 @@
 //! Then all of them are killed at once, and this version starts on their disks.
 //!
 //! Some old clusters first go from one old format to the next, one member at a time and with
-//! rollbacks. That is how formats above [`ClusterFormat::MIN`] are activated too.
+//! rollbacks. Such a *rolling upgrade* also leads from [`ClusterFormat::MIN`] to the newest format.
+//! Some runs begin with it, and in others it follows the start on old data.
 
 use std::ops;
 
@@ -30,6 +31,8 @@ pub(in crate::world) struct Versions {
     previous: ClusterFormat,
     /// The version to which it leads. It equals `previous` if there is no rolling upgrade.
     next: ClusterFormat,
+    /// Whether a node has returned from the newest format to [`ClusterFormat::MIN`].
+    has_rolled_back: bool,
 }
 
 /// The highest cluster format that a node's software supports.
@@ -46,10 +49,10 @@ pub(in crate::world) struct Version {
 /// What an operator does next.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::world) enum UpgradeStep {
-    /// Restarts this node, on which another old version has been installed.
+    /// Restarts this node, on which another version has been installed.
     Restart(usize),
-    /// Stops all nodes, and starts this version.
-    ReplaceAll,
+    /// Stops all nodes, and starts this version with formats up to the given one.
+    ReplaceAll(ClusterFormat),
 }
 
 impl Versions {
@@ -68,6 +71,7 @@ impl Versions {
             nodes: (0..node_count).map(version).collect(),
             previous,
             next,
+            has_rolled_back: false,
         }
     }
 
@@ -80,24 +84,33 @@ impl Versions {
         node_index: usize,
         draw: &mut Draw,
     ) -> Option<UpgradeStep> {
-        if self.next >= ClusterFormat::MIN {
-            return None;
-        }
         let is_behind = |&&it: &&usize| self[it].installed < self.next;
         let may_roll_back = self.previous < self.next && roster.committed.format() <= self.previous;
         let (node_index, format) = match in_service.iter().find(is_behind) {
             Some(&behind) if draw.percent(80) => (behind, self.next),
             _ if may_roll_back && draw.percent(75) => (node_index, self.previous),
             // Waiting lets the old cluster write more data.
-            _ => return draw.percent(50).then_some(UpgradeStep::ReplaceAll),
+            _ if self.next >= ClusterFormat::MIN || draw.percent(50) => return None,
+            _ => {
+                let format = *draw.pick(&[ClusterFormat::MIN, ClusterFormat::MAX]);
+                return Some(UpgradeStep::ReplaceAll(format));
+            }
         };
         self.nodes[node_index].installed = format;
         Some(UpgradeStep::Restart(node_index))
     }
 
-    /// Makes this version the one that [`install_next`](Self::install_next) installs.
-    pub(in crate::world) const fn retire_old_versions(&mut self) {
-        (self.previous, self.next) = (ClusterFormat::MAX, ClusterFormat::MAX);
+    /// Installs `format` on all nodes. A rolling upgrade to the newest format may follow.
+    pub(in crate::world) fn install_everywhere(&mut self, format: ClusterFormat) {
+        (self.previous, self.next) = (format, ClusterFormat::MAX);
+        for version in &mut self.nodes {
+            version.installed = format;
+        }
+    }
+
+    /// Whether a rolling upgrade has activated the newest format, despite a rollback.
+    pub(in crate::world) fn has_finished_rolling(&self, roster: &Roster) -> bool {
+        self.has_rolled_back && roster.committed.format() == ClusterFormat::MAX
     }
 
     /// Installs the newest version in use, and returns whether the node's latest process is older.
@@ -124,14 +137,18 @@ impl Versions {
     ) -> (ClusterOptions, Option<Mark>) {
         let stored = Membership::recovered(&recovered.birth, &recovered.store, &recovered.entries);
         let version = &mut self.nodes[node_index];
-        // An old version cannot open a directory in a newer format.
-        version.running = version.installed.max(stored.format());
+        // An old version can neither open a directory nor join a cluster in a newer format.
+        let ticket = roster.machines[node_index].ticket.clone();
+        let joined = ticket.as_ref().map(|it| it.membership.format());
+        let needed = stored.format().max(joined.unwrap_or_default());
+        version.running = version.installed.max(needed);
         let is_first =
             version.highest < ClusterFormat::MIN && version.running >= ClusterFormat::MIN;
+        self.has_rolled_back |= (ClusterFormat::MIN..version.highest).contains(&version.running);
         version.highest = version.highest.max(version.running);
         let mut options = ClusterOptions::new(ClusterSecret([recovered.seed.to_le_bytes()[0]; 32]));
         options.format_max = version.running;
-        options.ticket = roster.machines[node_index].ticket.clone();
+        options.ticket = ticket;
         let is_command = |payload: &Payload| matches!(payload, Payload::Command(_));
         let has_data = recovered.entries.iter().any(|it| is_command(&it.payload));
         let mark = match stored.format() {
@@ -175,6 +192,9 @@ fn initial_formats(options: &Options) -> (ClusterFormat, ClusterFormat) {
         return (ClusterFormat::MAX, ClusterFormat::MAX);
     }
     let mut draw = Seed::new(options.run.seed).draw(Purpose::Options, u64::MAX, 0);
+    if draw.one_in(3) {
+        return (ClusterFormat::MIN, ClusterFormat::MAX);
+    }
     // There is none from format 1, because a real member of that format decodes no membership
     // message, and the replica sends those to any peer.
     let (previous, next) = *draw.pick(&[(1, 1), (1, 1), (2, 2), (3, 3), (4, 4), (2, 3), (2, 4)]);
