@@ -57,7 +57,7 @@ fn assert_activated_before_writes(cluster: &mut Cluster) {
         .filter(|entry| entry.id.term == raft.hard_state().term)
         .find_map(|entry| {
             if let Payload::Membership(membership) = &entry.payload {
-                return (membership.format() == ClusterFormat::MIN).then_some("the activation");
+                return (membership.format() >= ClusterFormat::MIN).then_some("the activation");
             }
             matches!(entry.payload, Payload::Command(_)).then_some("a command")
         });
@@ -91,7 +91,7 @@ fn a_new_cluster_activates_the_latest_format_with_its_second_entry() {
         let cluster = Cluster::new(size);
         for id in cluster.running() {
             let store = cluster.store(id);
-            assert_eq!(store.cluster_format(), ClusterFormat::V5);
+            assert_eq!(store.cluster_format(), ClusterFormat::MAX);
             assert_eq!(store.v3_revision(), 1);
             assert_eq!(store.applied().index, Index(2));
         }
@@ -132,9 +132,10 @@ fn a_majority_of_a_stopped_cluster_activates_format_5_before_any_write() {
             assert_eq!(cluster.result(write), Ok(()), "format {format}");
         }
         assert_activated_before_writes(&mut cluster);
+        assert_eq!(cluster.store(b).cluster_format(), ClusterFormat::MIN);
         cluster.restart(a);
         assert_voters(&mut cluster, &[a, b, c]);
-        assert_eq!(cluster.store(a).cluster_format(), ClusterFormat::MIN);
+        assert_eq!(cluster.store(a).cluster_format(), ClusterFormat::MAX);
         assert!(cluster.store(a).get(&path("/old"), false).is_ok());
     }
 }
