@@ -740,6 +740,15 @@ impl Replica {
         }
     }
 
+    /// Call this after the store has applied an entry or installed a snapshot.
+    fn on_store_advanced(&mut self, now: Instant) {
+        self.expiry.on_progress(now, &mut self.raft, &self.store);
+        // This member may have counted through a long tick, while a short TTL that it had not
+        // received stopped cluster time. That TTL must not appear to have run out (T8).
+        let assured = self.expiry.assured_time(&self.store);
+        self.reported_time = self.reported_time.min(assured);
+    }
+
     fn header(&mut self, now: Instant) -> Header {
         // The estimate can go back when an entry was delayed longer than its predecessor.
         let estimate = self.raft.cluster_time(now).max(self.store.clock());

@@ -111,6 +111,10 @@ marks! {
     RefreshWithExpiry Due "refresh-with-expiry" "a refresh and an expiry in one batch",
     EqualDeadlines Due "equal-deadlines" "one entry expires two nodes with one deadline",
     ExpiryAfterElection Due "expiry-after-election" "a new leader starts by expiring keys",
+    LongTick Due "long-tick" "an idle leader waits for longer, because no deadline is near",
+    CrashInLongTick Due "crash-in-long-tick" "a member stops during a long tick",
+    ElectionInLongTick Due "election-in-long-tick" "a new leader ends a long tick",
+    ShortTtlInLongTick Due "short-ttl-in-long-tick" "a write of a short TTL ends a long tick",
     // Watches and history.
     WatchFromCleared Due "watch-from-cleared" "a watch from an index that is no longer kept",
     WatchFromFuture Due "watch-from-future" "a watch from a future index",

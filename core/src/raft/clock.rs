@@ -57,8 +57,12 @@ impl Raft {
         self.clock_limit = limit;
     }
 
-    pub(crate) fn has_unapplied_ttls(&self) -> bool {
-        self.last_ttl > self.applied.index
+    /// If an unapplied entry starts a TTL, a time that is no later than that entry's stamp.
+    pub(crate) fn unapplied_ttls_since(&self) -> Option<ClusterTime> {
+        (self.last_ttl > self.applied.index).then(|| {
+            let first = self.log.get(self.applied.index.next());
+            first.map_or(ClusterTime::ZERO, |entry| entry.stamp)
+        })
     }
 
     /// Records a new entry if it starts a TTL. A leader also records the local time, to measure the

@@ -86,7 +86,7 @@ impl Replica {
         };
         let result = self.apply_to_store(now, entry);
         self.raft.applied(entry.id);
-        self.expiry.on_progress(now, &mut self.raft, &self.store);
+        self.on_store_advanced(now);
         if entry.payload.configuration().is_some() {
             self.on_membership_applied(now);
         }

@@ -4,9 +4,10 @@
 
 use alloc::collections::BTreeMap;
 
-use super::outage::Outages;
+use super::outage::{Outages, clock_lead_max};
 use crate::config::Config;
 use crate::ids::{LeaseId, LogId};
+use crate::membership::ClusterFormat;
 use crate::raft::{Payload, Raft};
 use crate::store::Store;
 use crate::thresholds::Thresholds;
@@ -20,8 +21,16 @@ const DELAY_TIMEOUTS_MAX: u32 = 2;
 /// log must be idle for long enough to be sealed.
 const SEAL_DELAYS_PER_TICK: u32 = 4;
 
-/// How often an idle leader appends an entry while anything has a TTL.
-pub(super) fn tick_interval(config: &Config) -> Duration {
+/// A tick may last the time until the earliest deadline, divided by this. An outage consumes one
+/// and a half ticks, and so 15% of the shortest remaining TTL.
+const TICK_DIVISOR: u32 = 10;
+
+/// The longest tick, and so the most that a restart adds to a TTL.
+const TICK_MAX: Duration = Duration::from_secs(60);
+
+/// The shortest *tick*: the interval at which an idle leader appends entries while anything has a
+/// TTL. Before cluster format 6, every tick has this length.
+pub(super) fn tick_min(config: &Config) -> Duration {
     let sealing = config.seal_after.saturating_mul(SEAL_DELAYS_PER_TICK);
     config.election_timeout.max(sealing)
 }
@@ -33,8 +42,9 @@ pub(super) fn tick_interval(config: &Config) -> Duration {
 /// it takes to keep up with the writers.
 ///
 /// Cluster time resumes from the last entry after a restart. While any TTL exists, an idle leader
-/// therefore appends an empty entry about once per election timeout, which bounds how much a
-/// restart extends TTLs.
+/// therefore appends an empty entry once per tick, which bounds how much a restart extends TTLs.
+/// Each entry costs every member a sync, so ticks are [longer](Self::tick_of) while no deadline is
+/// near.
 ///
 /// A key must not expire early as seen by its client, who counts the TTL from the response. The
 /// deadline counts from the write's stamp, which is earlier by the commit delay. For example, a
@@ -52,8 +62,9 @@ pub(super) fn tick_interval(config: &Config) -> Duration {
 #[derive(Clone, Debug)]
 pub(super) struct Expiry {
     interval: Duration,
-    /// How long after the last stamp an entry is appended only to advance cluster time.
-    tick_interval: Duration,
+    tick_min: Duration,
+    /// The tick that follows the last entry applied since this member started.
+    tick: Duration,
     /// The most nodes that one entry expires. An entry that expires this many is a *full batch*.
     limit_max: u32,
     /// The last proposed entry. It is in flight while it is in the log and not yet applied.
@@ -83,7 +94,8 @@ impl Expiry {
     pub(super) fn new(config: &Config, now: Instant) -> Self {
         Self {
             interval: config.expiry_interval,
-            tick_interval: tick_interval(config),
+            tick_min: tick_min(config),
+            tick: tick_min(config),
             limit_max: config.expiry_batch_max,
             proposed: None,
             not_before: now,
@@ -104,23 +116,57 @@ impl Expiry {
     /// Updates the clock limit and the outage detection, after the store has applied an entry or
     /// installed a snapshot.
     pub(super) fn on_progress(&mut self, now: Instant, raft: &mut Raft, store: &Store) {
+        self.tick = self.tick_of(store);
         self.limit_clock(now, raft, store);
         if store.applied().term < raft.hard_state().term {
             // The outage ends only with the first entry of the new leader.
             return self.outages.on_replayed(now, has_ttls(store));
         }
         let clock = raft.cluster_time(now);
-        self.outages.on_applied(now, clock, has_ttls(store));
+        let tick = has_ttls(store).then_some(self.tick);
+        self.outages.on_applied(now, clock, tick);
+    }
+
+    /// The longest time that a healthy cluster lets pass after the last entry of `store`. It
+    /// depends only on replicated state, so that all members can tell an idle log from an outage.
+    fn tick_of(&self, store: &Store) -> Duration {
+        // A member that knows only older formats would take each long tick for an outage.
+        if store.cluster_format() < ClusterFormat::V6 || !has_ttls(store) {
+            return self.tick_min;
+        }
+        let earliest = self.due_from(store, ClusterTime::ZERO).next();
+        let remaining = earliest.map_or(Duration::ZERO, |(due, ..)| due.since(store.clock()));
+        (remaining / TICK_DIVISOR).min(TICK_MAX).max(self.tick_min)
+    }
+
+    /// When this leader appends an entry only to advance cluster time.
+    ///
+    /// A restarted member that takes over loses the time since the last entry. If that happened
+    /// once in each tick, TTLs would never end (T4). So ticks grow with the age of the term.
+    fn next_tick(&self, store: &Store) -> ClusterTime {
+        let age = store.clock().since(self.term_start);
+        store.clock() + (age / TICK_DIVISOR).clamp(self.tick_min, self.tick)
+    }
+
+    /// The time that the cluster reaches after the last entry of `store`, even if a short TTL and
+    /// an outage follow at once.
+    pub(super) fn assured_time(&self, store: &Store) -> ClusterTime {
+        store.clock() + clock_lead_max(self.tick_min)
     }
 
     /// Makes cluster time stop unless the store applies another entry soon, if anything has a TTL.
     ///
     /// The unapplied log counts too. Its TTLs may be committed and acknowledged, as after a restart
     /// from an older checkpoint, and would lose the whole outage if this member were elected.
-    pub(super) fn limit_clock(&self, now: Instant, raft: &mut Raft, store: &Store) {
-        let limit = store.clock() + self.outages.clock_lead_max();
-        let may_have_ttls = has_ttls(store) || raft.has_unapplied_ttls();
-        raft.limit_clock(now, may_have_ttls.then_some(limit));
+    /// They may also be far shorter than the current tick, so they get the shortest one.
+    pub(super) fn limit_clock(&mut self, now: Instant, raft: &mut Raft, store: &Store) {
+        let limit = store.clock() + clock_lead_max(self.tick);
+        let Some(since) = raft.unapplied_ttls_since() else {
+            return raft.limit_clock(now, has_ttls(store).then_some(limit));
+        };
+        self.outages.on_unapplied_ttl(now);
+        let short_limit = since.max(store.clock()) + clock_lead_max(self.tick_min);
+        raft.limit_clock(now, Some(limit.min(short_limit)));
     }
 
     /// When to propose the next entry, or `None` if no TTL exists. The caller must check again at
@@ -134,7 +180,7 @@ impl Expiry {
         let (next, lease, ttl) = self.due_from(store, ClusterTime::ZERO).next()?;
         let earliest = self.expires_at(next, lease);
         let due = earliest.max(self.outages.grace_end(next, ttl));
-        let due = due.min(store.clock() + self.tick_interval);
+        let due = due.min(self.next_tick(store));
         Some(raft.reaches(due).max(self.not_before))
     }
 
@@ -163,7 +209,7 @@ impl Expiry {
             let limit = self.limit_max;
             return Some(Payload::Expire { limit, until });
         }
-        (now >= store.clock() + self.tick_interval).then_some(Payload::Empty)
+        (now >= self.next_tick(store)).then_some(Payload::Empty)
     }
 
     /// How many times to propose `entry` in a row.

@@ -1,8 +1,8 @@
 //! Keeps an outage from expiring the TTLs and leases of clients that could not renew them.
 //!
 //! While anything has a TTL, a healthy cluster applies an entry at least once per *tick*, which is
-//! usually one election timeout. A longer gap is an outage, whatever caused it: a lost quorum,
-//! stalled disks or paused processes.
+//! usually one election timeout near a deadline, and up to a minute far from any. A longer gap is
+//! an outage, whatever caused it: a lost quorum, stalled disks or paused processes.
 //!
 //! * Cluster time stops one and a half ticks after the last applied entry, so the rest of the
 //!   outage counts against no TTL. Each entry records cluster time, so later leaders inherit the
@@ -13,7 +13,7 @@
 //! A grace period never keeps a key for more than its own TTL beyond its deadline. That bound needs
 //! no state, so a dead client's key expires however often the leader changes.
 
-use super::expiry::tick_interval;
+use super::expiry::tick_min;
 use crate::config::Config;
 use crate::time::{ClusterTime, Duration, Instant};
 
@@ -28,7 +28,7 @@ const RESTART_TIMEOUTS: u32 = 5;
 #[derive(Clone, Debug)]
 pub(super) struct Outages {
     election_timeout: Duration,
-    tick: Duration,
+    tick_min: Duration,
     expiry_interval: Duration,
     last_applied: LastApplied,
     grace: Option<Grace>,
@@ -42,7 +42,11 @@ enum LastApplied {
     Before(Instant),
     /// Nothing has a TTL, so an idle log is no outage.
     Irrelevant,
-    At(Instant),
+    /// The next entry is due `tick` later. What that entry does to the tick must not count, or a
+    /// new short TTL would make an outage of the idle time before it.
+    At { at: Instant, tick: Duration },
+    /// During a long tick, which a TTL in the log cut short at this time.
+    Interrupted(Instant),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -55,37 +59,50 @@ impl Outages {
     pub(super) fn new(config: &Config, now: Instant) -> Self {
         Self {
             election_timeout: config.election_timeout,
-            tick: tick_interval(config),
+            tick_min: tick_min(config),
             expiry_interval: config.expiry_interval,
             last_applied: LastApplied::Before(now),
             grace: None,
         }
     }
 
-    pub(super) fn clock_lead_max(&self) -> Duration {
-        self.tick.saturating_add(self.tick / 2)
+    /// Records that the log has a TTL that is not applied yet. Another member may have acknowledged
+    /// it, and its client needs a grace period if an outage begins now (T11).
+    pub(super) fn on_unapplied_ttl(&mut self, now: Instant) {
+        if let LastApplied::At { at, tick } = self.last_applied
+            && now + clock_lead_max(self.tick_min) < at + clock_lead_max(tick)
+        {
+            self.last_applied = LastApplied::Interrupted(now);
+        }
     }
 
     /// Records that this member applied an entry of an earlier term.
     pub(super) const fn on_replayed(&mut self, now: Instant, has_ttls: bool) {
-        if has_ttls && matches!(self.last_applied, LastApplied::Irrelevant) {
-            self.last_applied = LastApplied::Before(now);
+        match self.last_applied {
+            LastApplied::Irrelevant if has_ttls => self.last_applied = LastApplied::Before(now),
+            // The TTL may have reached this member only after an outage.
+            LastApplied::Interrupted(at) => self.last_applied = LastApplied::Before(at),
+            LastApplied::Irrelevant | LastApplied::Before(_) | LastApplied::At { .. } => {}
         }
     }
 
-    pub(super) fn on_applied(&mut self, now: Instant, clock: ClusterTime, has_ttls: bool) {
-        if !has_ttls {
+    /// Records an entry of the current term. `tick` follows it, unless nothing has a TTL.
+    pub(super) fn on_applied(&mut self, now: Instant, clock: ClusterTime, tick: Option<Duration>) {
+        let Some(tick) = tick else {
             (self.last_applied, self.grace) = (LastApplied::Irrelevant, None);
             return;
-        }
-        let length = match core::mem::replace(&mut self.last_applied, LastApplied::At(now)) {
-            LastApplied::Before(start) => self
+        };
+        let current_tick = self.current_tick();
+        let previous =
+            core::mem::replace(&mut self.last_applied, LastApplied::At { at: now, tick });
+        let length = match (previous, current_tick) {
+            (LastApplied::Before(start), _) => self
                 .back_off(now.since(start))
                 .max(self.election_timeout * RESTART_TIMEOUTS),
-            LastApplied::At(before) if now.since(before) > self.clock_lead_max() => {
-                self.back_off(now.since(before))
+            (_, Some((start, tick))) if now.since(start) > clock_lead_max(tick) => {
+                self.back_off(now.since(start))
             }
-            LastApplied::Irrelevant | LastApplied::At(_) => return,
+            _ => return,
         };
         // A new grace period never ends before the one that is still running.
         let left = self.grace.map(|it| (it.start + it.length).since(clock));
@@ -98,8 +115,17 @@ impl Outages {
     /// Whether a tick is overdue, so that an outage may be under way. Nothing may expire until an
     /// entry has been applied again.
     pub(super) fn is_suspected(&self, now: Instant) -> bool {
-        let overdue = self.tick.saturating_add(self.expiry_interval);
-        matches!(self.last_applied, LastApplied::At(at) if now.since(at) > overdue)
+        self.current_tick()
+            .is_some_and(|(start, tick)| now > start + tick + self.expiry_interval)
+    }
+
+    /// The start and length of the tick within which the next entry is due, if that is known.
+    const fn current_tick(&self) -> Option<(Instant, Duration)> {
+        match self.last_applied {
+            LastApplied::At { at, tick } => Some((at, tick)),
+            LastApplied::Interrupted(at) => Some((at, self.tick_min)),
+            LastApplied::Before(_) | LastApplied::Irrelevant => None,
+        }
     }
 
     pub(super) fn is_in_grace(&self, clock: ClusterTime) -> bool {
@@ -116,7 +142,7 @@ impl Outages {
         match self.grace {
             // Only a key that was last renewed before the outage ended gets a grace period.
             Some(Grace { start, length }) if deadline < start + ttl => {
-                let overdue_max = ttl.min(self.grace_max()).max(self.clock_lead_max());
+                let overdue_max = ttl.min(self.grace_max()).max(clock_lead_max(self.tick_min));
                 (start + length.min(ttl)).min(deadline + overdue_max) + self.election_timeout
             }
             Some(_) | None => ClusterTime::ZERO,
@@ -127,7 +153,7 @@ impl Outages {
     /// as long again as it has already waited. An outage no longer than an ordinary election gets
     /// no extra time.
     fn back_off(&self, outage: Duration) -> Duration {
-        let stopped = outage.saturating_sub(self.clock_lead_max());
+        let stopped = outage.saturating_sub(clock_lead_max(self.tick_min));
         stopped.saturating_sub(self.election_timeout) * 2
     }
 
@@ -136,11 +162,17 @@ impl Outages {
     }
 }
 
+/// How far cluster time runs past an entry that `tick` follows.
+pub(super) fn clock_lead_max(tick: Duration) -> Duration {
+    tick.saturating_add(tick / 2)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const TTL: Duration = Duration::from_secs(10);
+    const TICK: Option<Duration> = Some(Duration::from_secs(1));
 
     fn clock(seconds: u64) -> ClusterTime {
         ClusterTime::ZERO + Duration::from_secs(seconds)
@@ -153,9 +185,9 @@ mod tests {
     /// A leader whose outage of `seconds` ended at cluster time 100.
     fn after_outage(seconds: u64) -> Outages {
         let mut outages = Outages::new(&Config::default(), instant(0));
-        outages.on_applied(instant(0), clock(97), false);
-        outages.on_applied(instant(0), clock(98), true);
-        outages.on_applied(instant(seconds), clock(100), true);
+        outages.on_applied(instant(0), clock(97), None);
+        outages.on_applied(instant(0), clock(98), TICK);
+        outages.on_applied(instant(seconds), clock(100), TICK);
         outages
     }
 
@@ -173,10 +205,10 @@ mod tests {
         for (seconds, end) in [(1, 106), (6, 108), (35, 111)] {
             let restarted = Outages::new(&Config::default(), instant(0));
             let mut lagging = restarted.clone();
-            lagging.on_applied(instant(0), clock(50), false);
+            lagging.on_applied(instant(0), clock(50), None);
             for mut outages in [restarted, lagging] {
                 outages.on_replayed(instant(0), true);
-                outages.on_applied(instant(seconds), clock(100), true);
+                outages.on_applied(instant(seconds), clock(100), TICK);
                 assert_eq!(outages.grace_end(clock(101), TTL), clock(end));
             }
         }
@@ -193,7 +225,7 @@ mod tests {
     #[test]
     fn a_short_outage_does_not_shorten_the_grace_period() {
         let mut outages = after_outage(12);
-        outages.on_applied(instant(14), clock(102), true);
+        outages.on_applied(instant(14), clock(102), TICK);
         assert_eq!(outages.grace_end(clock(105), TTL), clock(113));
     }
 
@@ -201,7 +233,7 @@ mod tests {
     fn repeated_outages_keep_a_key_for_at_most_another_ttl() {
         let mut outages = after_outage(12);
         for round in 1..20 {
-            outages.on_applied(instant(12 + 12 * round), clock(100 + 2 * round), true);
+            outages.on_applied(instant(12 + 12 * round), clock(100 + 2 * round), TICK);
             assert_eq!(outages.grace_end(clock(101), TTL), clock(112));
         }
     }

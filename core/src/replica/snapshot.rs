@@ -58,7 +58,7 @@ impl Replica {
         self.forget_stale_time();
         self.store.install(*store);
         self.plan_memory();
-        self.expiry.on_progress(now, &mut self.raft, &self.store);
+        self.on_store_advanced(now);
         self.v3.views = Default::default();
         self.checkpointed = last;
         self.trimmed = last.index.next();

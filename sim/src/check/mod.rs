@@ -77,6 +77,7 @@ pub use violation::{Verdict, Violation, ensure};
 use crate::check::ledger::{Committed, Ledger};
 use crate::check::model::{Model, OperationCounts};
 use crate::env::clock::Time;
+use crate::marks::Mark;
 use consistency::events::Events;
 use consistency::linearizability::ClientHistory;
 use consistency::state::{RetainedHistory, States};
@@ -285,7 +286,8 @@ impl Checks {
             committed: Time(0),
         });
         self.model.restore_for_move();
-        self.ttl_periods.on_commit(&self.model);
+        self.ttl_periods
+            .on_commit(&self.config, &self.model, ClusterTime::ZERO);
         (0..self.ids.len()).for_each(|it| self.on_snapshot_installed(it, RESTORED_AT));
     }
 
@@ -382,6 +384,9 @@ impl Checks {
     /// Records that a node's process has ended.
     pub(crate) fn on_stop(&mut self, now: Time, node_index: usize) {
         self.outages.on_stop(now, node_index);
+        let last = self.ledger.iter().next_back();
+        let is_idle = last.is_some_and(|it| self.is_far_into_tick(it, now.since(it.committed)));
+        self.model.marks.add_if(is_idle, Mark::CrashInLongTick);
     }
 
     #[expect(

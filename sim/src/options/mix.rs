@@ -76,6 +76,8 @@ pub struct Mix {
     ttl_max: Duration,
     /// Whether TTLs come from a small set, so that many are equal.
     equal_ttls: bool,
+    /// The percentage of TTLs that outlast the run, so that ticks are long between the others.
+    long_ttls: u64,
 }
 
 impl Mix {
@@ -131,6 +133,7 @@ impl Mix {
             ttl_max,
             equal_ttls: draw.percent(50),
             repeats: *draw.pick(&[0, 30, 60, 80]),
+            long_ttls: *draw.pick(&[0, 0, 80]),
         }
     }
 
@@ -163,7 +166,9 @@ impl Mix {
         /// TTLs are multiples of 100 ms, given here in nanoseconds.
         const TICK: u64 = 100_000_000;
         let ticks = nanos(self.ttl_max) / TICK;
-        let chosen = if self.equal_ttls {
+        let chosen = if draw.percent(self.long_ttls) {
+            ticks * draw.between(10, 100)
+        } else if self.equal_ttls {
             *draw.pick(&[1, 5, ticks / 4 + 1])
         } else {
             draw.between(1, ticks.max(1))

@@ -1,10 +1,12 @@
 //! Tests TTLs across outages and leader changes, and the remaining times that members report.
 
+use std::mem;
 use std::num::NonZeroUsize;
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::raft::{Forwarded, MessageBody};
 use quorate_core::store::v3::Request;
-use quorate_core::{Duration, NodeId, V2Index};
+use quorate_core::{ClusterTime, Duration, NodeId, V2Index};
 
 use crate::fixtures::{matched, millis, path, seconds, set, set_with_ttl, with_id};
 use crate::harness::{Cluster, Member};
@@ -166,4 +168,136 @@ fn a_forwarded_ttl_allows_for_a_slow_commit_while_cluster_time_is_stopped() {
         let lifetime = leader.now.since(committed);
         assert!(lifetime >= ttl + commit_delay, "{lifetime:?}, {stalled:?}");
     }
+}
+
+const DAY: Duration = seconds(86_400);
+
+/// A cluster in which `/other` has a TTL of a day, ten seconds into a tick of a minute.
+fn in_long_tick() -> Cluster {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.leader();
+    cluster.write(leader, set_with_ttl("/other", DAY)).unwrap();
+    cluster.run_for(seconds(600));
+    let last = cluster.store(leader).applied();
+    while cluster.store(leader).applied() == last {
+        cluster.run_for(seconds(1));
+    }
+    cluster.run_for(seconds(10));
+    cluster
+}
+
+fn cluster_time(cluster: &mut Cluster) -> ClusterTime {
+    let leader = cluster.leader();
+    cluster.read(leader).unwrap().header.now
+}
+
+#[test]
+fn idle_entries_are_rarer_from_format_6_on_while_no_deadline_is_near() {
+    // The entries in ten minutes, in which the lease is renewed after each third of its TTL.
+    for (format, ttl, expected) in [
+        (ClusterFormat::V5, 86_400, 580..=600),
+        (ClusterFormat::V6, 86_400, 9..=10),
+        (ClusterFormat::V6, 60, 120..=120),
+        (ClusterFormat::V6, 9, 580..=600),
+    ] {
+        let mut cluster = Cluster::with_format(1, format);
+        let leader = cluster.leader();
+        cluster.submit(leader, |it| it.call(Request::Grant { id: 1, ttl }));
+        let [before, after] = [(); 2].map(|()| {
+            for second in 1..=600 {
+                cluster.run_for(seconds(1));
+                if second % (ttl / 3) == 0 {
+                    cluster.submit(leader, |it| it.call(Request::Renew(vec![1])));
+                }
+            }
+            cluster.store(leader).applied().index.0
+        });
+        let entries = after - before;
+        assert!(expected.contains(&entries), "{format}, {ttl}: {entries}");
+    }
+}
+
+#[test]
+fn a_short_ttl_in_a_long_tick_expires_on_time() {
+    let mut cluster = in_long_tick();
+    let leader = cluster.leader();
+    cluster.write(leader, set_with_ttl("/key", seconds(2))).unwrap();
+    cluster.run_for(millis(1_980));
+    assert!(remaining_ttl(&mut cluster, leader).is_some());
+    cluster.run_for(millis(200));
+    assert_eq!(remaining_ttl(&mut cluster, leader), None);
+}
+
+#[test]
+fn an_outage_consumes_one_and_a_half_long_ticks() {
+    let mut cluster = in_long_tick();
+    let [leader, first, second] = cluster.leader_first();
+    let stamp = cluster.store(leader).clock();
+    cluster.stop(first);
+    cluster.stop(second);
+    cluster.run_for(seconds(40));
+    cluster.restart(first);
+    force_election(&mut cluster, leader, first);
+    let resumed = cluster_time(&mut cluster);
+    assert!(resumed.since(stamp) > seconds(49), "no tick was overdue");
+
+    cluster.stop(first);
+    cluster.run_for(seconds(300));
+    cluster.restart(first);
+    force_election(&mut cluster, leader, first);
+    assert_eq!(cluster_time(&mut cluster).since(resumed), seconds(90));
+}
+
+/// The successor has the acknowledged write in its log, but has not learned of the commit.
+#[test]
+fn a_short_ttl_that_is_not_applied_yet_survives_an_outage_in_a_long_tick() {
+    let mut cluster = in_long_tick();
+    let [leader, successor, absent] = cluster.leader_first();
+    cluster.stop(absent);
+    let write = cluster.submit(leader, |it| it.propose(set_with_ttl("/key", seconds(5))));
+    cluster.exchange_messages();
+    cluster.member(successor).poll();
+    for sent in mem::take(&mut cluster.member(successor).outputs.messages) {
+        cluster.receive(successor, leader, sent.message);
+    }
+    cluster.member(leader).poll();
+    assert!(cluster.member(leader).outputs.reply(write.id).is_some());
+    cluster.stop(leader);
+    cluster.run_for(seconds(40));
+    assert!(cluster.store(successor).get(&path("/key"), false).is_err());
+    cluster.restart(absent);
+    force_election(&mut cluster, successor, absent);
+    assert!(remaining_ttl(&mut cluster, successor) >= Some(millis(3_500)));
+    // The grace period is the whole TTL and an election timeout.
+    cluster.run_for(millis(5_900));
+    assert!(remaining_ttl(&mut cluster, successor).is_some());
+}
+
+#[test]
+fn a_member_that_missed_a_short_ttl_and_an_outage_reports_the_time_that_is_left() {
+    let mut cluster = in_long_tick();
+    let [leader, follower, _] = cluster.leader_first();
+    // For the follower, 40 s of its tick pass while cluster time stands still.
+    let member = cluster.member(follower);
+    member.advance_clock(seconds(40));
+    member.read_local("/", V2Index::ZERO);
+
+    cluster.write(leader, set_with_ttl("/key", seconds(5))).unwrap();
+    assert!(remaining_ttl(&mut cluster, follower) >= Some(millis(3_500)));
+}
+
+#[test]
+fn frequent_restarts_do_not_freeze_a_long_ttl() {
+    let mut cluster = in_long_tick();
+    let before = cluster_time(&mut cluster);
+    for _ in 0..10 {
+        for id in cluster.running() {
+            cluster.restart(id);
+        }
+        cluster.leader();
+        cluster.run_for(seconds(30));
+    }
+    // The first restart loses ten seconds, and each other one up to a tenth of a term.
+    let passed = cluster_time(&mut cluster).since(before);
+    assert!(passed >= seconds(260), "{passed:?}");
 }

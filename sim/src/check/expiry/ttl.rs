@@ -11,15 +11,20 @@ use quorate_core::store::{Action, Path, Tree};
 use quorate_core::{ClusterTime, Index};
 
 use crate::check::consistency::state::Origin;
-use crate::check::expiry::cluster_time::outage_threshold;
+use crate::check::expiry::cluster_time::{outage_threshold, tick};
 use crate::check::hooks::rule::{Apply, Commit, Rules};
 use crate::check::ledger::{Committed, Ledger};
 use crate::check::model::{Found, Lease, Model};
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::clock::{RATE_ERROR_PPM, Time};
+use crate::marks::Mark;
 
 pub(in crate::check) const RULES: Rules = Rules {
-    commit: &[stamps_follow_true_time, nothing_expires_early],
+    commit: &[
+        stamps_follow_true_time,
+        time_stops_in_outages,
+        nothing_expires_early,
+    ],
     apply: &[deadlines_outlive_restarts],
     ..Rules::NONE
 };
@@ -358,6 +363,33 @@ fn stamps_follow_true_time(checks: &mut Checks, commit: &Commit) -> Verdict {
     let before = commit.previous_entry(&checks.ledger);
     let entry = commit.entry(&checks.ledger);
     check_timestamps(before, entry, checks.clock_resolution, &checks.outages)
+}
+
+/// T9: while a TTL runs, cluster time advances by at most one and a half ticks between two entries.
+fn time_stops_in_outages(checks: &mut Checks, commit: &Commit) -> Verdict {
+    let Some(before) = commit.previous_entry(&checks.ledger) else {
+        return Ok(());
+    };
+    let Some(longest) = checks.tick_after(before.id.index) else {
+        return Ok(());
+    };
+    let entry = commit.entry(&checks.ledger);
+    let advanced = entry.stamp.since(before.stamp);
+    if checks.is_far_into_tick(before, advanced) {
+        let is_short = checks.tick_after(entry.id.index) == Some(tick(&checks.config));
+        let (marks, is_elected) = (&mut checks.model.marks, entry.id.term > before.id.term);
+        let is_idle = !is_elected && entry.payload == Payload::Empty;
+        marks.add_if(is_idle, Mark::LongTick);
+        marks.add_if(is_elected, Mark::ElectionInLongTick);
+        let is_write = matches!(entry.payload, Payload::Command(_));
+        marks.add_if(is_write && is_short, Mark::ShortTtlInLongTick);
+    }
+    ensure(advanced <= longest + longest / 2, "T9", &[], || {
+        format!(
+            "cluster time advanced by {advanced:?} before {}, in a tick of {longest:?}",
+            entry.id
+        )
+    })
 }
 
 fn expired_by(checks: &Checks, commit: &Commit) -> Vec<(Path, Lease)> {

@@ -99,7 +99,8 @@ impl Checks {
             };
             self.model.apply(entry.stamp, &entry.payload);
             if self.keeps_counters {
-                self.ttl_periods.on_commit(&self.model);
+                self.ttl_periods
+                    .on_commit(&self.config, &self.model, entry.stamp);
             }
             enforce!(self, commit, &commit);
         }

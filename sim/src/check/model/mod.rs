@@ -342,6 +342,10 @@ impl Model {
         paths.filter(move |other| self.node_at(at, other).is_none())
     }
 
+    pub(crate) const fn format(&self) -> ClusterFormat {
+        self.format
+    }
+
     /// The nodes that have a v2 TTL now, including shadowed keys.
     pub fn leased(&self) -> impl Iterator<Item = (&Path, &Node, Lease)> {
         let visible = self

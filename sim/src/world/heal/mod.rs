@@ -494,6 +494,11 @@ impl Heal {
             Some(last) => {
                 // An idle leader may leave this long between the entries that record the time.
                 let idle_time = cluster.ctx.options.config.seal_after.saturating_mul(4);
+                // Far from any deadline it may wait longer, up to a tenth of its term so far.
+                let entries = ledger.entries();
+                let first = &entries[entries.partition_point(|it| it.id.term < last.id.term)];
+                let tick = cluster.checks.tick_after(last.id.index).unwrap_or_default();
+                let idle_time = idle_time.max(tick.min(last.stamp.since(first.stamp) / 10));
                 let age_max = (cluster.ctx.timeout_max() * 3).saturating_add(idle_time);
                 ttl::check_time_recorded(&self.healthy, last, cluster.ctx.now, age_max)
             }

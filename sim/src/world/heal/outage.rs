@@ -4,8 +4,9 @@
 //! times at all members, and creates keys that it never renews. None may expire in the grace
 //! period.
 //!
-//! Some runs begin with an idle period without any TTL. In some the holders die at the end, and
-//! their keys must expire although the leader keeps changing (T4).
+//! Some runs begin with an idle period without any TTL, or with one so long that ticks are long. In
+//! some the holders die at the end, and their keys must expire although the leader keeps changing
+//! (T4).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -127,7 +128,7 @@ impl Outage {
         let ttls = holders.iter().map(|holder| holder.timer.ttl);
         let is_idle = draw.percent(50);
         let idle = draw.duration_below(timeout * 20);
-        let outage = Self {
+        let mut outage = Self {
             cause,
             idle: if is_idle { idle } else { Duration::ZERO },
             before: draw.duration_below(tick * 8),
@@ -148,6 +149,11 @@ impl Outage {
             victims: Vec::new(),
             next_election: None,
         };
+        if is_idle && draw.percent(50) {
+            // Requests leave from the end. The steps that number other timers begin at 1.
+            let timer = cluster.timer(HOLDERS_MAX as u64, draw.percent(50), tick * 1_000);
+            (outage.cleanup).insert(0, timer.write(true, HOLDERS_MAX as u64));
+        }
         (!cluster.ctx.options.enables(Fault::EXCESSIVE_DRIFT)).then_some(outage)
     }
 
