@@ -1,6 +1,6 @@
 //! Leader election: pre-vote, vote, check-quorum (Raft §5.2, §5.4.1; thesis §4.2.3, §6.2, §9.6).
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::mem;
 
@@ -334,6 +334,7 @@ impl Raft {
             transfer: None,
             last_transfer_target: self.id,
             throttle_test: None,
+            delayed_writes: BTreeSet::new(),
             quorum_full: false,
         });
         self.update_tracked_peers(now, last.next());

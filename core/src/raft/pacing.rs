@@ -5,17 +5,23 @@
 //! a position in bytes and not a time, so that a better estimate of the rate also helps the writes
 //! that already wait. A follower spaces out its WAL writes, which slows its leader down only if
 //! that needs it for a quorum.
+//!
+//! A forwarded write waits at its follower, which knows its deadline. The follower sends the whole
+//! value again after each refusal, so the leader withholds the refusal until the slot is near.
 
 use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
 
 use crate::ids::{Index, NodeId};
+use crate::raft::role::RoleState;
 use crate::raft::timers::Timer;
 use crate::raft::{Payload, Raft};
 use crate::time::{Duration, Instant};
 
 /// A write may wait up to this much longer for a checkpoint than for a peer, because writes stop
-/// altogether if they outrun a checkpoint. The server's timeout is a second longer still.
-const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(4);
+/// altogether if they outrun a checkpoint. That leaves two seconds of the server's timeout for
+/// the commit, which is slow when the end of a checkpoint lets many writes pass at once.
+const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(3);
 
 /// The most slots that are remembered. A write without one gets a later slot at each attempt.
 const SLOTS_MAX: usize = 1 << 16;
@@ -29,7 +35,7 @@ type Position = u128;
 const BYTE: Position = 1_000_000_000;
 
 /// The member that a write's client uses, and that member's number for the write.
-type Origin = (NodeId, u64);
+pub(super) type Origin = (NodeId, u64);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pacer {
@@ -65,6 +71,12 @@ impl Pacer {
             *end = self.drained.max(*end) + bytes as Position * BYTE;
         }
         Slot { position, latest }
+    }
+
+    /// How long the queue takes to drain through `slot`.
+    fn wait_for(&self, slot: Slot, rate: u64) -> Duration {
+        let nanos = slot.position.saturating_sub(self.drained) / Position::from(rate.max(1));
+        Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
     }
 
     /// A slot outlives its use, so that a write which is then refused for another reason keeps it.
@@ -128,8 +140,7 @@ impl Raft {
             // Otherwise the queue would grow for as long as the clients outrun the rate.
             pacer.drained = pacer.drained.max(slot.position);
         }
-        let nanos = slot.position.saturating_sub(pacer.drained) / Position::from(rate.max(1));
-        let wait = Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX));
+        let wait = pacer.wait_for(slot, rate);
         // Writes arrive in batches, which need no delay while their mean rate is low enough. And
         // the next attempt of a forwarded write would come a heartbeat interval later.
         if wait <= interval {
@@ -139,6 +150,52 @@ impl Raft {
             pacer.slots.insert(origin, slot);
         }
         Some(now + (wait - interval).clamp(interval / 16, interval))
+    }
+
+    /// Like [`Self::delay_write`], for a follower's write. Returns whether it must wait.
+    pub(super) fn delay_forwarded(
+        &mut self,
+        now: Instant,
+        origin: Origin,
+        payload: &Payload,
+    ) -> bool {
+        let is_delayed = self.delay_write(now, origin, payload).is_some();
+        if let RoleState::Leader(leadership) = &mut self.role {
+            if is_delayed {
+                leadership.delayed_writes.insert(origin);
+            } else {
+                leadership.delayed_writes.remove(&origin);
+            }
+        }
+        is_delayed
+    }
+
+    /// Refuses the delayed writes that would pass at their next attempt, which a follower makes a
+    /// heartbeat interval later. Call this at each heartbeat.
+    pub(super) fn recall_delayed_writes(&mut self, now: Instant) {
+        let rates = self.checkpoint_rate.into_iter();
+        let rate = rates.chain(self.catch_up_rate(now)).min();
+        let (pacer, interval) = (&mut self.pacer, self.config.heartbeat_interval);
+        let RoleState::Leader(leadership) = &mut self.role else {
+            return;
+        };
+        if let Some(rate) = rate {
+            pacer.drain(now, rate);
+        }
+        let mut due = BTreeMap::<NodeId, Vec<u64>>::new();
+        leadership.delayed_writes.retain(|&(node, ticket)| {
+            let slot = pacer.slots.get(&(node, ticket)).zip(rate);
+            let must_wait = slot.is_some_and(|(&slot, rate)| {
+                now + interval < slot.latest && pacer.wait_for(slot, rate) > 2 * interval
+            });
+            if !must_wait {
+                due.entry(node).or_default().push(ticket);
+            }
+            must_wait
+        });
+        for (node, tickets) in due {
+            self.refuse_forwarded(node, tickets);
+        }
     }
 
     /// The last entry that a follower may write now, so that those after `due` keep to `rate`.

@@ -190,11 +190,15 @@ impl Raft {
         let mut tickets = Vec::new();
         for Forwarded { ticket, command } in requests {
             let payload = Payload::Command(command);
-            let is_delayed = self.delay_write(now, (from, ticket), &payload).is_some();
-            if is_delayed || self.propose(now, payload).is_err() {
+            let is_delayed = self.delay_forwarded(now, (from, ticket), &payload);
+            if !is_delayed && self.propose(now, payload).is_err() {
                 tickets.push(ticket);
             }
         }
+        self.refuse_forwarded(from, tickets);
+    }
+
+    pub(super) fn refuse_forwarded(&mut self, from: NodeId, tickets: Vec<u64>) {
         // If the refusal cannot be sent now, the sender retries after its timeout instead.
         if !tickets.is_empty() && self.durability.has_synced(self.hard_state) {
             let term = self.hard_state.term;
@@ -287,6 +291,7 @@ impl Raft {
         }
         self.report_synced();
         self.update_quorum_full(now);
+        self.recall_delayed_writes(now);
         self.maybe_hand_over_stalled(now);
         self.maybe_hand_over_throttled(now);
         self.timers

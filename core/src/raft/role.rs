@@ -1,10 +1,11 @@
 //! Raft roles and their state, which is dropped when the role changes.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{Index, LogId, NodeId};
 use crate::raft::Configuration;
 use crate::raft::Role;
+use crate::raft::pacing::Origin;
 use crate::raft::progress::Progress;
 use crate::raft::quorum::{VoteResult, vote_result};
 use crate::raft::read::Reads;
@@ -77,6 +78,8 @@ pub(super) struct Leadership {
     pub(super) last_transfer_target: NodeId,
     /// While this leader is throttled, its test of whether the peers could do better.
     pub(super) throttle_test: Option<ThrottleTest>,
+    /// The forwarded writes that wait for their slots, and have had no refusal yet.
+    pub(super) delayed_writes: BTreeSet<Origin>,
     pub(super) quorum_full: bool,
 }
 

@@ -96,8 +96,9 @@ impl Progress {
         Some(Estimate {
             elapsed,
             duration: duration.max(duration_min),
-            // The first few reports give a poor estimate.
-            is_slow: duration >= duration_min && elapsed >= election_timeout / 16,
+            // The first estimates can be several times too long. A follower that believed one would
+            // count as slow for long, and keep a leader that really is slow from handing over.
+            is_slow: elapsed >= duration_min,
         })
     }
 }

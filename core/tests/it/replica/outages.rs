@@ -221,7 +221,9 @@ fn idle_entries_are_rarer_from_format_6_on_while_no_deadline_is_near() {
 fn a_short_ttl_in_a_long_tick_expires_on_time() {
     let mut cluster = in_long_tick();
     let leader = cluster.leader();
-    cluster.write(leader, set_with_ttl("/key", seconds(2))).unwrap();
+    cluster
+        .write(leader, set_with_ttl("/key", seconds(2)))
+        .unwrap();
     cluster.run_for(millis(1_980));
     assert!(remaining_ttl(&mut cluster, leader).is_some());
     cluster.run_for(millis(200));
@@ -282,7 +284,9 @@ fn a_member_that_missed_a_short_ttl_and_an_outage_reports_the_time_that_is_left(
     member.advance_clock(seconds(40));
     member.read_local("/", V2Index::ZERO);
 
-    cluster.write(leader, set_with_ttl("/key", seconds(5))).unwrap();
+    cluster
+        .write(leader, set_with_ttl("/key", seconds(5)))
+        .unwrap();
     assert!(remaining_ttl(&mut cluster, follower) >= Some(millis(3_500)));
 }
 

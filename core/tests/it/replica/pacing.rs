@@ -4,13 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::raft::Entry;
+use quorate_core::membership::ClusterFormat;
+use quorate_core::raft::{Entry, MessageBody};
 use quorate_core::replica::Input;
 use quorate_core::store::v3::Request;
 use quorate_core::{Duration, Index, Instant, NodeId, RequestError};
 
 use crate::fixtures::{millis, seconds, set_sized};
-use crate::harness::{Cluster, Completion, PendingRequest};
+use crate::harness::{Cluster, Completion, PendingRequest, Setup};
 
 const BACKLOG_BYTES: usize = 168_000;
 const DISK_BYTES_PER_SECOND: u32 = 20_000;
@@ -24,6 +25,8 @@ struct SlowCluster {
     /// The leader is the first.
     members: Vec<NodeId>,
     slow: Vec<NodeId>,
+    /// The members among them whose checkpoints take this long instead, and report no progress.
+    brief: BTreeMap<NodeId, Duration>,
     /// When each checkpoint in flight has begun, and how long it takes.
     checkpoints: BTreeMap<NodeId, (Instant, Duration)>,
 }
@@ -43,10 +46,16 @@ struct Writer {
 impl SlowCluster {
     /// `slow` has the positions of the members with slow disks. The leader's is 0.
     fn start(size: u64, slow: &[usize]) -> Self {
-        let mut cluster = Cluster::with_checkpoint_bytes(size, BACKLOG_BYTES / 4);
+        let mut setup = Setup::with_format(ClusterFormat::MAX);
+        setup.config.checkpoint_bytes = BACKLOG_BYTES / 4;
+        setup.config.batch_bytes_max /= 100;
+        let mut cluster = Cluster::with_setup(size, &setup);
         let (leader, mut members) = (cluster.leader(), cluster.running());
         members.sort_by_key(|&id| id != leader);
         let slow = Vec::from_iter(slow.iter().map(|&position| members[position]));
+        for &id in &members {
+            cluster.update_policy(id, |it| it.thresholds.forward_bytes_per_timeout /= 100);
+        }
         for &id in &slow {
             cluster.member(id).checkpoint_completion = Completion::Manual;
             cluster.update_policy(id, |it| {
@@ -63,6 +72,7 @@ impl SlowCluster {
             cluster,
             members,
             slow,
+            brief: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
         }
     }
@@ -123,18 +133,24 @@ impl SlowCluster {
         let Some(last) = member.checkpoint_in_flight.as_ref().map(|it| it.applied) else {
             return;
         };
+        let brief = self.brief.get(&id).copied();
         let (began, time) = *self.checkpoints.entry(id).or_insert_with(|| {
             let saved = member.replica.checkpointed().index.0 + 1..=last.index.0;
             let entries = saved.filter_map(|index| member.replica.raft().entry(Index(index)));
             let bytes: usize = entries.map(Entry::weight).sum();
-            (now, seconds(bytes as u64) / DISK_BYTES_PER_SECOND)
+            (
+                now,
+                brief.unwrap_or(seconds(bytes as u64) / DISK_BYTES_PER_SECOND),
+            )
         });
         if now >= began + time {
             self.checkpoints.remove(&id);
             return member.complete_checkpoint();
         }
         let [done, total] = [now.since(began), time].map(|it| it.as_millis().try_into().unwrap());
-        member.input(Input::CheckpointProgress { done, total });
+        if brief.is_none() {
+            member.input(Input::CheckpointProgress { done, total });
+        }
     }
 
     /// Runs `writers` until the first member paces them.
@@ -167,6 +183,45 @@ fn many_writers_of_large_values_get_no_failure_and_hardly_delay_a_small_write() 
             "{size}: {waits:?}"
         );
     }
+}
+
+/// A full batch takes over a second on these links, as it does between members that lack CPU time.
+#[test]
+fn a_paced_write_leaves_time_for_a_slow_commit() {
+    let mut slow = SlowCluster::start(3, &[0, 1, 2]);
+    slow.cluster.time_per_byte = Duration::from_micros(30);
+    let mut writers = slow.writers(96, VALUE_BYTES);
+    slow.run_for(seconds(60), &mut writers);
+    let wait = longest_wait(&writers);
+    assert!(wait < TIMEOUT - millis(500), "{wait:?}");
+}
+
+#[test]
+fn a_follower_does_not_keep_sending_a_write_that_waits() {
+    let mut slow = SlowCluster::start(3, &[0, 1, 2]);
+    let mut writers = slow.writers(96, VALUE_BYTES);
+    slow.run_for(seconds(20), &mut writers);
+    let mut copies = BTreeMap::<_, usize>::new();
+    for sent in &slow.cluster.sent {
+        if let MessageBody::Propose { requests } = &sent.message.body {
+            for request in requests {
+                *copies.entry((sent.from, request.ticket)).or_default() += 1;
+            }
+        }
+    }
+    let (total, writes) = (copies.values().sum::<usize>(), copies.len());
+    assert!(total < 3 * writes, "{total} copies of {writes} writes");
+}
+
+#[test]
+fn brief_checkpoints_of_busy_followers_do_not_keep_a_slow_leader_in_place() {
+    let mut slow = SlowCluster::start(3, &[0, 1, 2]);
+    slow.brief = (slow.members[1..].iter().map(|&id| (id, millis(400)))).collect();
+    slow.cluster.time_per_byte = Duration::from_micros(10);
+    let (leader, mut writers) = (slow.members[0], slow.writers(96, VALUE_BYTES));
+    slow.run_until_paced(&mut writers);
+    slow.run_for(seconds(2), &mut writers);
+    assert_ne!(slow.cluster.leader(), leader);
 }
 
 #[test]
