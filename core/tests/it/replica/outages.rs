@@ -9,7 +9,7 @@ use quorate_core::store::v3::Request;
 use quorate_core::{ClusterTime, Duration, NodeId, V2Index};
 
 use crate::fixtures::{matched, millis, path, seconds, set, set_with_ttl, with_id};
-use crate::harness::{Cluster, Member};
+use crate::harness::{Cluster, Completion, Member};
 
 /// The remaining TTL of `/key` that a linearizable read at `member` reports, if the key exists.
 fn remaining_ttl(cluster: &mut Cluster, member: NodeId) -> Option<Duration> {
@@ -220,6 +220,8 @@ fn idle_entries_are_rarer_from_format_6_on_while_no_deadline_is_near() {
 #[test]
 fn a_short_ttl_in_a_long_tick_expires_on_time() {
     let mut cluster = in_long_tick();
+    // Only a TTL that has begun before its entry is applied could get a grace period.
+    cluster.time_per_byte = Duration::from_micros(10);
     let leader = cluster.leader();
     cluster
         .write(leader, set_with_ttl("/key", seconds(2)))
@@ -250,6 +252,28 @@ fn an_outage_consumes_one_and_a_half_long_ticks() {
     assert_eq!(cluster_time(&mut cluster).since(resumed), seconds(90));
 }
 
+#[test]
+fn a_short_ttl_that_waits_for_stalled_disks_ends_a_long_tick() {
+    let mut cluster = in_long_tick();
+    let [leader, followers @ ..] = cluster.leader_first::<3>();
+    for id in followers {
+        cluster.member(id).write_completion = Completion::Manual;
+    }
+    cluster.submit(leader, |it| it.propose(set_with_ttl("/key", seconds(5))));
+    cluster.run_for(seconds(40));
+    // This entry records cluster time.
+    cluster.submit(leader, |it| it.propose(set("/later")));
+    for id in followers {
+        let member = cluster.member(id);
+        member.write_completion = Completion::Immediate;
+        member.complete_write();
+    }
+    assert_eq!(remaining_ttl(&mut cluster, leader), Some(millis(3_500)));
+    // The grace period is the whole TTL and an election timeout.
+    cluster.run_for(millis(5_900));
+    assert!(remaining_ttl(&mut cluster, leader).is_some());
+}
+
 /// The successor has the acknowledged write in its log, but has not learned of the commit.
 #[test]
 fn a_short_ttl_that_is_not_applied_yet_survives_an_outage_in_a_long_tick() {
@@ -270,7 +294,6 @@ fn a_short_ttl_that_is_not_applied_yet_survives_an_outage_in_a_long_tick() {
     cluster.restart(absent);
     force_election(&mut cluster, successor, absent);
     assert!(remaining_ttl(&mut cluster, successor) >= Some(millis(3_500)));
-    // The grace period is the whole TTL and an election timeout.
     cluster.run_for(millis(5_900));
     assert!(remaining_ttl(&mut cluster, successor).is_some());
 }
