@@ -36,6 +36,7 @@ pub use failover::Failover;
 pub use header::Header;
 pub(crate) use kept_revision::KeptRevision;
 pub use message::{AppendOutcome, Forwarded, Message, MessageBody};
+pub(crate) use path::below;
 pub use path::{Path, hidden};
 pub use peer_message::PeerMessage;
 pub(crate) use revision_anchor::RevisionAnchor;

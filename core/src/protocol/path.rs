@@ -113,10 +113,7 @@ impl Path {
     /// example, `/foobar` is not below `/foo`.
     #[must_use]
     pub fn below<'a>(&'a self, ancestor: &[u8]) -> Option<&'a [u8]> {
-        if ancestor == b"/" {
-            return (!self.is_root()).then(|| &self.0[1..]);
-        }
-        self.0.strip_prefix(ancestor)?.strip_prefix(b"/")
+        below(self, ancestor)
     }
 
     /// The last segment, which is empty for the root.
@@ -130,6 +127,14 @@ impl Path {
     pub fn as_key(&self) -> &Value {
         &self.0
     }
+}
+
+/// [`Path::below`] for a path that is only borrowed.
+pub(crate) fn below<'a>(path: &'a [u8], ancestor: &[u8]) -> Option<&'a [u8]> {
+    if ancestor == b"/" {
+        return path.get(1..).filter(|names| !names.is_empty());
+    }
+    path.strip_prefix(ancestor)?.strip_prefix(b"/")
 }
 
 fn is_clean(bytes: &[u8]) -> bool {

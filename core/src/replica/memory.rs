@@ -12,16 +12,12 @@ use serde::{Deserialize, Serialize};
 use super::{Policy, Replica};
 use crate::config::Config;
 use crate::space::scaled_checkpoint_bytes;
-use crate::store::Store;
 
 /// The memory of a member without data or clients, with the pages of its program.
 const PROCESS_BYTES: u64 = 48 << 20;
 
 /// The memory of the log and the caches under load, at their smallest sizes.
 const WORKING_BYTES: u64 = 48 << 20;
-
-/// The memory of a key beyond what the quota counts for it.
-const KEY_EXTRA_BYTES: u64 = 96;
 
 /// The memory that the log and the caches can take at their full sizes. It is over twice their sum,
 /// because a tiny change takes about four times the bytes that it counts for.
@@ -50,6 +46,9 @@ pub struct MemoryLimit {
     pub full_room_bytes: u64,
     /// Whether the operator has chosen [`Config::log_bytes_max`], so that it does not shrink.
     pub has_fixed_log: bool,
+    /// Writes may not grow [`Store::memory_bytes`](crate::store::Store::memory_bytes) beyond this.
+    #[serde(default)]
+    pub data_bytes_max: Option<u64>,
 }
 
 /// The sizes that are in force.
@@ -81,6 +80,21 @@ impl MemoryLimit {
             reserved_bytes: client_bytes.saturating_add(PROCESS_BYTES),
             full_room_bytes: FULL_ROOM_BYTES,
             has_fixed_log: false,
+            data_bytes_max: None,
+        }
+    }
+
+    /// Limits the data to what fits beside a second copy, for which a quota of `fitting_bytes`
+    /// leaves room. A larger `chosen_quota` may use that room too, but no more.
+    #[must_use]
+    pub fn holding(self, fitting_bytes: u64, chosen_quota: Option<u64>) -> Self {
+        // With this eighth, values of 1 KiB or more reach the quota before the limit.
+        let with_extra = |bytes: u64| bytes.saturating_add(bytes / 8);
+        let one_copy = (self.total_bytes / 5 * 4).saturating_sub(PROCESS_BYTES + WORKING_BYTES);
+        let chosen = chosen_quota.map_or(0, |quota| with_extra(quota).min(one_copy));
+        Self {
+            data_bytes_max: Some(with_extra(fitting_bytes).max(chosen)),
+            ..self
         }
     }
 
@@ -154,11 +168,11 @@ impl Replica {
     #[must_use]
     pub fn memory_needed(&self) -> u64 {
         let copies = self.membership().members().len().clamp(1, 2) as u64;
-        PROCESS_BYTES + WORKING_BYTES + copies * data_bytes(&self.store)
+        PROCESS_BYTES + WORKING_BYTES + copies * self.store.memory_bytes()
     }
 
     pub(super) fn plan_memory(&mut self) {
-        self.memory = MemoryPlan::new(&self.config, &self.policy, data_bytes(&self.store));
+        self.memory = MemoryPlan::new(&self.config, &self.policy, self.store.memory_bytes());
         self.raft
             .set_log_limits(self.memory.log_bytes, self.memory.snapshot_log_bytes);
         self.raft.thresholds.catch_up_rate_max = self.memory.catch_up_rate;
@@ -167,10 +181,6 @@ impl Replica {
         self.watches.set_cold_slices_max(self.memory.cold_slices);
         self.store.thresholds.view_bytes_max = self.memory.view_bytes;
     }
-}
-
-fn data_bytes(store: &Store) -> u64 {
-    store.live_bytes() + store.key_count() as u64 * KEY_EXTRA_BYTES
 }
 
 const fn shrink(full: usize, shares: usize) -> usize {

@@ -234,22 +234,45 @@ impl Replica {
         }
     }
 
-    /// Checks a write against the quota, and reserves its growth until it is answered.
+    /// The live data at which this member refuses growth: its quota, or less if the memory runs
+    /// out before that, as with small keys. That depends on the data, so it shows only once half of
+    /// the memory is used.
+    #[must_use]
+    pub fn quota_bytes(&self) -> Option<u64> {
+        let (live, memory) = (self.store.live_bytes(), self.store.memory_bytes());
+        let memory_max = self.data_bytes_max().filter(|&max| memory >= max / 2);
+        let fitting = memory_max.map(|it| (it + live).saturating_sub(memory));
+        self.policy.quota_bytes.into_iter().chain(fitting).min()
+    }
+
+    fn data_bytes_max(&self) -> Option<u64> {
+        self.policy.memory.and_then(|limit| limit.data_bytes_max)
+    }
+
+    /// Checks a write against the quota and the memory, and reserves its growth until it is
+    /// answered.
     pub(super) fn reserve_quota(
         &mut self,
         now: Instant,
         request: RequestId,
         command: &Command,
     ) -> Result<(), RequestError> {
-        let Some(quota) = self.policy.quota_bytes else {
-            return Ok(());
-        };
-        let growth = self.store.growth(command);
-        let needed = self.store.live_bytes() + self.requests.reserved_bytes() + growth;
-        if growth == 0 || needed <= quota {
-            self.requests.reserve(request, growth);
+        let (quota, memory_max) = (self.policy.quota_bytes, self.data_bytes_max());
+        if quota.is_none() && memory_max.is_none() {
             return Ok(());
         }
+        let growth = self.store.growth(command);
+        let pending = self.requests.reserved() + growth;
+        let needed = self.store.live_bytes() + pending.live;
+        let quota = quota.filter(|&quota| growth.live > 0 && needed > quota);
+        let memory = self.store.memory_bytes() + pending.memory;
+        let memory_max = memory_max.filter(|&max| growth.memory > 0 && memory > max);
+        // Clients get one error for both limits, in terms of the live data.
+        let fitting = memory_max.map(|max| needed.saturating_sub(memory - max));
+        let Some(quota) = quota.or(fitting) else {
+            self.requests.reserve(request, growth);
+            return Ok(());
+        };
         let header = self.header(now);
         let error = StoreError {
             reason: Refusal::QuotaExceeded { needed, quota },

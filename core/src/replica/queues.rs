@@ -63,7 +63,7 @@ impl Replica {
     #[must_use]
     pub fn holdings(&self) -> Holdings {
         Holdings {
-            quota_bytes: self.requests.reserved_bytes(),
+            quota_bytes: self.requests.reserved().live,
             write_cost: self.budget.cost_in_flight,
             keepalives: self.v3.keepalives.len(),
             membership_changes: self.member_requests.len(),

@@ -10,6 +10,7 @@ use crate::ids::{Index, LogId, RequestId, V2Index};
 use crate::protocol::Failover;
 use crate::queue_map::QueueMap;
 use crate::store::Command;
+use crate::store::Size;
 use crate::time::Instant;
 
 /// What a driver knows about the client behind a request or a watch.
@@ -43,13 +44,13 @@ pub(super) struct Requests {
     /// Reads that wait for a v2 index. Clients choose it, so these arrive in any order.
     v2_indexes: BTreeMap<(V2Index, RequestId), Read>,
     /// The quota that unanswered writes have reserved.
-    reserved_bytes: u64,
+    reserved: Size,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Record {
     options: RequestOptions,
-    reserved_bytes: u64,
+    reserved: Size,
     /// Where the request was last queued. It may have left that queue since.
     place: Option<Place>,
 }
@@ -69,7 +70,7 @@ impl Requests {
     /// Drops the record of a request that gets its reply, and releases its quota.
     pub(super) fn close(&mut self, request: RequestId) {
         let record = self.records.remove(request);
-        self.reserved_bytes -= record.map_or(0, |it| it.reserved_bytes);
+        self.reserved = self.reserved - record.map(|it| it.reserved).unwrap_or_default();
     }
 
     pub(super) fn failover(&self, request: RequestId) -> Failover {
@@ -207,15 +208,16 @@ impl Requests {
         self.indexes.len() + self.parked.len() + self.v2_indexes.len()
     }
 
-    pub(super) fn reserve(&mut self, request: RequestId, bytes: u64) {
-        if bytes > 0 {
-            self.record(request).reserved_bytes += bytes;
-            self.reserved_bytes += bytes;
+    pub(super) fn reserve(&mut self, request: RequestId, growth: Size) {
+        if growth != Size::default() {
+            let record = self.record(request);
+            record.reserved = record.reserved + growth;
+            self.reserved = self.reserved + growth;
         }
     }
 
-    pub(super) const fn reserved_bytes(&self) -> u64 {
-        self.reserved_bytes
+    pub(super) const fn reserved(&self) -> Size {
+        self.reserved
     }
 
     fn record(&mut self, request: RequestId) -> &mut Record {

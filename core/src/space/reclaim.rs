@@ -8,7 +8,7 @@ use core::mem;
 
 use super::SpaceLimits;
 use crate::ids::V2Index;
-use crate::store::{Changes, Row, RowKey, SliceId, SliceInfo, slices_to_evict};
+use crate::store::{Changes, Record, Row, RowKey, SliceId, SliceInfo, slices_to_evict};
 
 /// Slices share their large values with the live keys. If evicting all history would free less than
 /// its size divided by this number, it "takes hardly any space of its own".
@@ -160,9 +160,9 @@ impl Reclaimer {
     }
 
     fn row_bytes(&self, changes: &Changes) -> u64 {
-        let events = changes.history.iter().map(|event| event.payload_bytes());
+        let events = changes.history.iter().map(Record::payload_bytes);
         let mut bytes: usize = events.sum();
-        for (key, row) in &changes.rows {
+        for (key, row) in changes.rows.iter() {
             if let RowKey::Key(name) | RowKey::Tombstone(name) | RowKey::Directory(name) = key {
                 bytes += name.len();
             }

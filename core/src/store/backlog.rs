@@ -20,6 +20,7 @@ use super::Store;
 use super::event::{Action, Audience, Event};
 use super::history::EventLocation;
 use super::keyspace::Descendants;
+use super::record::Record;
 use super::tag::{RevisionTag, Visibility};
 use crate::ids::{ChangeId, Index, V2Index, V3Revision};
 use crate::protocol::Settings;
@@ -51,7 +52,7 @@ pub(super) struct Backlog {
 
 #[derive(Clone, Debug)]
 pub(super) enum Task {
-    Event(Arc<Event>),
+    Event(Record),
     /// Add a record to history for every node below a removed directory.
     Records {
         nodes: Box<Descendants>,
@@ -148,16 +149,16 @@ impl Store {
         match location {
             EventLocation::Hot(records) if self.has_backlog() => {
                 let end =
-                    records.partition_point(|record| record.id.revision <= self.backlog.recorded);
+                    records.partition_point(|record| record.id().revision <= self.backlog.recorded);
                 EventLocation::Hot(&records[..end])
             }
             EventLocation::Hot(_) | EventLocation::Cold(_) => location,
         }
     }
 
-    pub(super) fn record(&mut self, event: Arc<Event>) {
+    pub(super) fn record(&mut self, event: Record) {
         self.work
-            .add(record_work(&event) + work::of_parents(&event.path));
+            .add(record_work(&event) + work::of_parents(event.path()));
         if self.has_backlog() {
             self.backlog.debt += PACE * units(&event);
             self.defer(Task::Event(event));
@@ -233,7 +234,7 @@ impl Store {
                     let id = advance(next, 1);
                     let event = Event::removal(id, at, action, audience, path, node);
                     self.backlog.tasks.push_front(task);
-                    event
+                    event.into()
                 }
                 Task::EndOfEntry {
                     settings,
@@ -266,7 +267,7 @@ impl Store {
         false
     }
 
-    fn record_now(&mut self, event: Arc<Event>) {
+    fn record_now(&mut self, event: Record) {
         self.work.add(record_work(&event));
         self.tombstones.update(&mut self.tracker, &event);
         self.history.push(&mut self.tracker, event);
@@ -274,13 +275,13 @@ impl Store {
     }
 }
 
-fn units(event: &Event) -> usize {
+fn units(event: &Record) -> usize {
     1 + event.payload_bytes() / BYTES_PER_UNIT
 }
 
 /// The cost of recording `event` in the finer units of `work`, which meter the whole step.
-fn record_work(event: &Event) -> u64 {
-    work::ROW + work::of_bytes(event.path.len() + event.payload_bytes())
+fn record_work(event: &Record) -> u64 {
+    work::ROW + work::of_bytes(event.path().len() + event.payload_bytes())
 }
 
 /// Reserves `count` change IDs starting at `next`, and returns the first.

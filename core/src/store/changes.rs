@@ -2,17 +2,17 @@
 //!
 //! The state hash is saved in the head row, which is itself hashed with that field set to 0.
 
-use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::Store;
 use super::cluster::ClusterRow;
-use super::event::Event;
 use super::history::{SliceEvents, SliceId, SliceInfo};
+use super::record::Record;
 use super::request::RequestKey;
 use super::reserved;
 use super::row::{self, Head, Row, RowKey};
+use super::tracker::ChangedRows;
 use crate::ids::LogId;
 use crate::protocol::Value;
 
@@ -24,11 +24,10 @@ pub struct Changes {
     pub applied: LogId,
     /// The state hash after these changes.
     pub hash: u128,
-    /// The changed rows, with `None` for a deletion. From cluster format 3 on, a key is represented
-    /// by the event that wrote it, and [`encode`](Self::encode) derives its row.
-    pub rows: BTreeMap<RowKey, Option<Row>>,
+    /// The changed rows.
+    pub rows: ChangedRows,
     /// The new events of the open history slice, in order.
-    pub history: Vec<Arc<Event>>,
+    pub history: Vec<Record>,
     /// The slices closed since the last checkpoint, oldest first. Each becomes an immutable file,
     /// which must be synced before the rows are written. A [lost slice](Store::lost_slice) is left
     /// out, so it appears in `slices` without ever having a file.
@@ -53,9 +52,9 @@ impl Changes {
     /// Encodes the rows for the tables, sorted by key and without duplicates. `None` deletes a row.
     /// Encoding is lazy so that it can run outside the driver's event loop.
     pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> + '_ {
-        let encode = |(key, row): (&RowKey, &Option<Row>)| {
+        let encode = |(key, row): (&RowKey, Option<&Row>)| {
             // A key that is queued as the event that wrote it is stored as a key.
-            let row = row.as_ref().map(|row| {
+            let row = row.map(|row| {
                 let key = if let Row::Event(event) = row {
                     event.key_after()
                 } else {
@@ -65,25 +64,25 @@ impl Changes {
             });
             (key.encode(), row)
         };
-        // `RowKey::Auth` is the first key after those of history events.
-        let before = self.rows.range(..RowKey::Auth).map(encode);
-        let after = self.rows.range(RowKey::Auth..).map(encode);
-        // The rows of history events sort between `before` and `after`. They come in order too,
-        // from oldest to newest: deletions for dropped slices (at the end of `before`), deletions
-        // for closed slices (`removed`), and the open slice's new events (`added`).
+        // The rows of history events come in order too, from oldest to newest: deletions for
+        // dropped slices (among `rows`), deletions for closed slices (`removed`), and the open
+        // slice's new events (`added`).
         let removed = self
             .closed
             .iter()
             .flat_map(|slice| &slice.events[..slice.stored]);
-        let removed = removed.map(|event| (RowKey::Event(event.id).encode(), None));
-        let added = self.history.iter().map(|event| {
-            let row = Row::Event(event.clone());
-            (RowKey::Event(event.id).encode(), Some(row.encode()))
-        });
-        before.chain(removed).chain(added).chain(after)
+        let removed = removed.map(|event| (RowKey::Event(event.id()).encode(), None));
+        let added = self.history.iter();
+        let added = added.map(|event| (RowKey::Event(event.id()).encode(), Some(event.encode())));
+        let (mut rows, mut events) = (self.rows.iter().peekable(), removed.chain(added));
+        core::iter::from_fn(move || {
+            // `RowKey::Auth` is the first key after those of history events.
+            let before = rows.next_if(|(key, _)| **key < RowKey::Auth).map(encode);
+            (before.or_else(|| events.next())).or_else(|| rows.next().map(encode))
+        })
     }
 
-    /// How many rows [`encode`](Self::encode) yields: a measure of the work.
+    /// The most rows that [`encode`](Self::encode) yields: a measure of the work.
     #[must_use]
     pub fn len(&self) -> usize {
         let removed: usize = self.closed.iter().map(|slice| slice.stored).sum();
@@ -104,11 +103,10 @@ impl Store {
         assert!(!self.is_mid_entry(), "an entry is partly applied");
         self.finish_backlog();
         let mut rows = self.tracker.take();
-        rows.extend(self.revisions_row().map(|(key, row)| (key, Some(row))));
-        rows.insert(
-            RowKey::Head,
-            Some(Row::Head(Arc::new(self.head(self.hash())))),
-        );
+        if let Some((key, row)) = self.revisions_row() {
+            rows.write(key, row);
+        }
+        rows.write(RowKey::Head, Row::Head(Arc::new(self.head(self.hash()))));
         let (closed, history) = self.history.take();
         Changes {
             applied: self.applied,
@@ -156,15 +154,16 @@ impl Store {
     /// response or an event of the open slice.
     #[must_use]
     pub fn values_of_row(&self, row_key: &[u8]) -> Vec<Value> {
+        let response = |id| self.requests.event(&id).map(|event| &**event);
         let event = match RowKey::decode(row_key) {
             Some(RowKey::Event(id)) => {
                 let rows = self.history.open_rows();
-                let position = rows.binary_search_by_key(&id, |row| row.id);
-                position.ok().map(|position| &rows[position])
+                let position = rows.binary_search_by_key(&id, Record::id);
+                position.ok().and_then(|position| rows[position].shared())
             }
-            Some(RowKey::Opaque(id)) => self.requests.event(&RequestKey::Opaque(id)),
+            Some(RowKey::Opaque(id)) => response(RequestKey::Opaque(id)),
             Some(RowKey::Numbered(client, sequence)) => {
-                self.requests.event(&RequestKey::Numbered(client, sequence))
+                response(RequestKey::Numbered(client, sequence))
             }
             _ => return Vec::from_iter(self.value_of_row(row_key)),
         };
@@ -265,7 +264,7 @@ impl Store {
         let slices = self.history.slices();
         let slices = slices.map(|info| (RowKey::Slice(info.id), Row::Slice(info.clone())));
         let events = self.history.open_rows().iter();
-        let events = events.map(|event| (RowKey::Event(event.id), Row::Event(event.clone())));
+        let events = events.map(|event| (RowKey::Event(event.id()), event.encode()));
         once.into_iter()
             .chain(members)
             .chain(self.cluster.row().map(|row| (ClusterRow::key(), row)))
@@ -278,8 +277,8 @@ impl Store {
             .chain(self.leases.rows())
             .chain(self.requests.rows())
             .chain(slices)
-            .chain(events)
             .chain(self.auth.rows())
             .map(|(key, row)| (key, row.encode()))
+            .chain(events)
     }
 }

@@ -39,7 +39,7 @@ pub struct Event {
 #[derive(Deserialize)]
 pub(super) struct EventRef<'a> {
     #[serde(borrow)]
-    _start: EventStart<'a>,
+    pub(super) start: EventStart<'a>,
     pub(super) node: NodeStateRef<'a>,
     pub(super) previous: Option<NodeStateRef<'a>>,
 }
@@ -47,11 +47,11 @@ pub(super) struct EventRef<'a> {
 /// The fields of an [`Event`] before its nodes.
 #[derive(Deserialize)]
 pub(super) struct EventStart<'a> {
-    _id: ChangeId,
-    _at: ClusterTime,
-    _action: Action,
-    _audience: Audience,
-    _path: &'a [u8],
+    pub(super) id: ChangeId,
+    pub(super) at: ClusterTime,
+    pub(super) action: Action,
+    pub(super) audience: Audience,
+    pub(super) path: &'a [u8],
 }
 
 #[derive(Deserialize)]
@@ -127,13 +127,17 @@ impl Event {
     /// The flow-control cost of delivering this event: one, plus one per `credit_bytes` of payload.
     #[must_use]
     pub fn credits(&self, credit_bytes: Option<NonZeroUsize>) -> u32 {
-        let extra = credit_bytes.map_or(0, |unit| self.payload_bytes() / unit);
-        u32::try_from(extra + 1).unwrap_or(u32::MAX)
+        credits(self.payload_bytes(), credit_bytes)
     }
 
     pub(super) fn id_in(bytes: &[u8]) -> Option<ChangeId> {
         postcard::take_from_bytes(bytes).ok().map(|(id, _)| id)
     }
+}
+
+pub(super) fn credits(payload_bytes: usize, credit_bytes: Option<NonZeroUsize>) -> u32 {
+    let extra = credit_bytes.map_or(0, |unit| payload_bytes / unit);
+    u32::try_from(extra + 1).unwrap_or(u32::MAX)
 }
 
 /// The v2 action of an event. Variant numbers are stored on disk and must not change.

@@ -33,10 +33,11 @@ pub(super) use revisions::{Segment, SegmentRows};
 
 use super::changes::ClosedSlice;
 use super::event::{Audience, Event};
+use super::record::Record;
 use super::row::{Row, RowKey, hash_encoded};
 use super::tracker::ChangeTracker;
 use crate::ids::{ChangeId, Index, LogId, V2Index, V3Revision};
-use crate::protocol::Settings;
+use crate::protocol::{Settings, below};
 use crate::time::ClusterTime;
 
 /// An upper bound on a slice's size. Only corrupt metadata exceeds it.
@@ -50,7 +51,7 @@ const SLICES_MIN: u32 = 8;
 pub type SliceId = ChangeId;
 
 /// All events of one slice, in order.
-pub type SliceEvents = Arc<[Arc<Event>]>;
+pub type SliceEvents = Arc<[Record]>;
 
 /// A history slice could not be read from disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,11 +80,8 @@ impl SliceInfo {
     /// Verifies `events` against this metadata. It encodes every event, so call it on the thread
     /// that loads the slice, not in the driver's event loop.
     #[must_use]
-    pub fn describes(&self, events: &[Arc<Event>]) -> bool {
-        let rows: Vec<_> = events.iter().cloned().map(Row::Event).collect();
-        let records: Vec<_> = rows.iter().map(Row::encode).collect();
-        let sum = SliceSum::of(records.iter().map(Vec::as_slice));
-        sum.is_some_and(|sum| self.adds_up_to(&sum))
+    pub fn describes(&self, events: &[Record]) -> bool {
+        self.adds_up_to(&SliceSum::of(events.iter().map(Record::encode)))
     }
 
     /// Whether `sum` matches this metadata.
@@ -92,43 +90,48 @@ impl SliceInfo {
         sum.ends == Some((self.id, self.last)) && sum.rows == self.rows && sum.hash == self.hash
     }
 
-    pub(super) fn has_expected_bounds(&self, events: &[Arc<Event>]) -> bool {
-        events.first().map(|event| event.id) == Some(self.id)
-            && events.last().map(|event| event.id) == Some(self.last)
+    pub(super) fn has_expected_bounds(&self, events: &[Record]) -> bool {
+        events.first().map(Record::id) == Some(self.id)
+            && events.last().map(Record::id) == Some(self.last)
             && events.len() as u64 == self.rows
     }
 }
 
 /// A digest of a slice's records, for verifying them against a `SliceInfo`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct SliceSum {
+    scratch: Vec<u8>,
     ends: Option<(ChangeId, ChangeId)>,
     rows: u64,
     hash: u128,
 }
 
 impl SliceSum {
-    /// Computes the digest of canonically encoded records, or returns `None` if one does not start
-    /// with an event ID. Only the IDs are decoded, because the hash verifies the rest.
+    /// Computes the digest of canonically encoded records.
     #[must_use]
-    pub fn of<'a>(records: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
-        Self::of_owned(records)
+    pub fn of(records: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {
+        let mut sum = Self::default();
+        records.into_iter().for_each(|it| sum.add(it.as_ref()));
+        sum
     }
 
-    /// Like [`of`](Self::of), for records that are produced one at a time.
+    /// Frees the buffer that adding records needs.
     #[must_use]
-    pub fn of_owned(records: impl IntoIterator<Item: AsRef<[u8]>>) -> Option<Self> {
-        let mut scratch = Vec::new();
-        let mut sum = Self::default();
-        for record in records {
-            let id = Event::id_in(record.as_ref())?;
-            let row_hash = hash_encoded(&RowKey::Event(id), record.as_ref(), &mut scratch);
-            let (first, _) = sum.ends.unwrap_or((id, id));
-            sum.ends = Some((first, id));
-            sum.rows += 1;
-            sum.hash = sum.hash.wrapping_add(row_hash);
+    pub fn finish(self) -> Self {
+        let scratch = Vec::new();
+        Self { scratch, ..self }
+    }
+
+    /// Adds the next record. Only its ID is decoded, because the hash verifies the rest.
+    pub fn add(&mut self, record: &[u8]) {
+        self.rows += 1;
+        // A record without an ID is missing from the hash, so the sum matches no slice.
+        if let Some(id) = Event::id_in(record) {
+            let row_hash = hash_encoded(&RowKey::Event(id), record, &mut self.scratch);
+            let (first, _) = self.ends.unwrap_or((id, id));
+            self.ends = Some((first, id));
+            self.hash = self.hash.wrapping_add(row_hash);
         }
-        Some(sum)
     }
 }
 
@@ -136,22 +139,22 @@ impl SliceSum {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Change<'a> {
     /// The event.
-    pub event: &'a Arc<Event>,
+    pub event: &'a Record,
     /// The removed descendants, in path order.
-    pub gone: &'a [Arc<Event>],
+    pub gone: &'a [Record],
 }
 
 /// Iterates over the v2 events in `rows`, which must start at a command boundary. Descendant
 /// records are skipped by binary search rather than visited.
-pub(crate) fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
+pub(crate) fn changes(rows: &[Record]) -> impl Iterator<Item = Change<'_>> {
     let (mut rows, mut events, mut records) = (rows, &[][..], &[][..]);
     core::iter::from_fn(move || {
         if events.is_empty() {
-            let revision = rows.first()?.id.revision;
+            let revision = rows.first()?.id().revision;
             let command;
             (command, rows) =
-                rows.split_at(first_position(rows, |row| row.id.revision != revision));
-            let is_record = |row: &Event| row.audience.v2() == Audience::Records;
+                rows.split_at(first_position(rows, |row| row.id().revision != revision));
+            let is_record = |row: &Record| row.audience().v2() == Audience::Records;
             (events, records) = command.split_at(first_position(command, is_record));
         }
         let (event, others) = events
@@ -159,7 +162,7 @@ pub(crate) fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
             .expect("a command's rows begin with its event");
         // Descendant records are grouped in event order. No two events of a command remove the same
         // node, so a directory's records end at the first path outside it.
-        let outside = |row: &Event| row.path.below(&event.path).is_none();
+        let outside = |row: &Record| below(row.path(), event.path()).is_none();
         let gone;
         (gone, records) = records.split_at(first_position(records, outside));
         events = others;
@@ -169,8 +172,8 @@ pub(crate) fn changes(rows: &[Arc<Event>]) -> impl Iterator<Item = Change<'_>> {
 
 /// Returns the first position where the monotonic `predicate` holds. It checks two records before
 /// the binary search, because most commands have only one.
-pub(super) fn first_position(rows: &[Arc<Event>], predicate: impl Fn(&Event) -> bool) -> usize {
-    let near = rows.iter().take(2).position(|row| predicate(row));
+pub(super) fn first_position(rows: &[Record], predicate: impl Fn(&Record) -> bool) -> usize {
+    let near = rows.iter().take(2).position(&predicate);
     near.unwrap_or_else(|| rows.partition_point(|row| !predicate(row)))
 }
 
@@ -193,7 +196,7 @@ struct Closed {
 #[derive(Clone, Debug, Default)]
 struct Open {
     lost: LostRows,
-    events: Vec<Arc<Event>>,
+    events: Vec<Record>,
     /// Immutable copies of the first `rows_in_parts` events, which reads can share.
     parts: Vec<Segment>,
     rows_in_parts: usize,
@@ -208,13 +211,13 @@ struct Open {
 #[derive(Debug)]
 pub(super) enum EventLocation<'a> {
     /// In memory: the records from the command of that index to the end of its slice.
-    Hot(&'a [Arc<Event>]),
+    Hot(&'a [Record]),
     Cold(&'a SliceInfo),
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Slice<'a> {
-    pub(super) rows: &'a [Arc<Event>],
+    pub(super) rows: &'a [Record],
     /// The same records, unless the slice is still open.
     pub(super) shared: Option<&'a SliceEvents>,
     bytes: u64,
@@ -279,7 +282,7 @@ impl History {
         tracker: &mut ChangeTracker,
         oldest: V2Index,
         slices: Vec<Arc<SliceInfo>>,
-        rows: Vec<Arc<Event>>,
+        rows: Vec<Record>,
     ) -> Self {
         let mut history = Self {
             oldest,
@@ -312,8 +315,8 @@ impl History {
 
     /// Checks the invariants that loaded rows could violate. `v2_index` is the store's.
     pub(super) fn check(&self, v2_index: V2Index) -> Result<(), &'static str> {
-        let above = |row: &Event| row.id.revision > v2_index;
-        if self.open.events.iter().any(|row| above(row)) {
+        let above = |row: &Record| row.id().revision > v2_index;
+        if self.open.events.iter().any(above) {
             return Err("event index exceeds the store's index");
         }
         // The v2 index at which the next slice or command must start. `None` accepts any.
@@ -328,26 +331,29 @@ impl History {
             }
             next = Some(info.last_index.next());
         }
-        if !self.open.events.is_sorted_by(|a, b| a.id < b.id) {
+        if !self.open.events.is_sorted_by(|a, b| a.id() < b.id()) {
             return Err("events out of order");
         }
         let mut rows = &self.open.events[..];
         while let Some(row) = rows.first() {
-            if next.is_some_and(|next| next != row.id.revision) {
+            if next.is_some_and(|next| next != row.id().revision) {
                 return Err("an index is missing");
             }
             let command =
-                &rows[..first_position(rows, |other| other.id.revision != row.id.revision)];
+                &rows[..first_position(rows, |other| other.id().revision != row.id().revision)];
             // A command's records are numbered from 0, and its events (at least one) come first.
-            let dense = command.iter().zip(0..).all(|(row, sub)| row.id.sub == sub);
+            let dense = command
+                .iter()
+                .zip(0..)
+                .all(|(row, sub)| row.id().sub == sub);
             let events = command
                 .iter()
-                .filter(|row| row.audience.v2() != Audience::Records);
-            let leading = first_position(command, |row| row.audience.v2() == Audience::Records);
+                .filter(|row| row.audience().v2() != Audience::Records);
+            let leading = first_position(command, |row| row.audience().v2() == Audience::Records);
             if !dense || leading == 0 || events.count() != leading {
                 return Err("a command's rows are incomplete");
             }
-            next = Some(command[leading - 1].id.index().next());
+            next = Some(command[leading - 1].id().index().next());
             rows = &rows[command.len()..];
         }
         if next.is_some_and(|next| next != v2_index.next()) {
@@ -363,9 +369,8 @@ impl History {
         Ok(())
     }
 
-    pub(super) fn push(&mut self, tracker: &mut ChangeTracker, event: Arc<Event>) {
-        let row = Row::Event(event.clone());
-        let (hash, bytes) = tracker.hash_and_size(&RowKey::Event(event.id), &row);
+    pub(super) fn push(&mut self, tracker: &mut ChangeTracker, event: Record) {
+        let (hash, bytes) = tracker.hash_record(&event);
         if !self.open.lost.is_unhashed {
             tracker.add(hash);
         }
@@ -488,7 +493,7 @@ impl History {
 
     /// Takes what the next checkpoint must write: newly closed slices and new records of the open
     /// one.
-    pub(super) fn take(&mut self) -> (Vec<ClosedSlice>, Vec<Arc<Event>>) {
+    pub(super) fn take(&mut self) -> (Vec<ClosedSlice>, Vec<Record>) {
         let mut closed = Vec::new();
         for slice in self.closed.iter_mut().filter(|slice| slice.is_unsaved) {
             slice.is_unsaved = false;
@@ -508,13 +513,16 @@ impl History {
         (closed, rows)
     }
 
-    pub(super) fn merge_back(&mut self, closed: &[ClosedSlice], rows: &[Arc<Event>]) {
+    pub(super) fn merge_back(&mut self, closed: &[ClosedSlice], rows: &[Record]) {
         let taken: BTreeSet<_> = closed.iter().map(|slice| slice.info.id).collect();
         for slice in &mut self.closed {
             slice.is_unsaved |= taken.contains(&slice.info.id);
         }
         if let Some(first) = rows.first() {
-            let before = self.open.events.partition_point(|row| row.id < first.id);
+            let before = self
+                .open
+                .events
+                .partition_point(|row| row.id() < first.id());
             self.open.first_unsaved = self.open.first_unsaved.min(before);
         }
     }
@@ -556,7 +564,7 @@ impl History {
         later.map_while(|it| it.events.is_none().then_some((&*it.info, it.revision)))
     }
 
-    pub(super) fn open_rows(&self) -> &[Arc<Event>] {
+    pub(super) fn open_rows(&self) -> &[Record] {
         &self.open.events
     }
 
@@ -594,9 +602,11 @@ impl History {
         if !is_complete {
             open.cut_lost(tracker, open.lost.rows.len());
             for row in &open.events[..mem::take(&mut open.stored)] {
-                tracker.erase(RowKey::Event(row.id));
+                tracker.erase(RowKey::Event(row.id()));
             }
         }
+        // Free the parts first, or the records would briefly be listed three times.
+        drop(open.parts);
         let slice = Closed {
             info,
             revision: last.revision,
@@ -627,7 +637,7 @@ impl History {
         // The slice has no file yet, but its rows may be in the tables and would otherwise leak.
         if let Some(events) = slice.events.as_ref().filter(|_| !slice.durable) {
             for row in &events[..slice.stored] {
-                tracker.erase(RowKey::Event(row.id));
+                tracker.erase(RowKey::Event(row.id()));
             }
         }
         if let Some(garbage) = &mut self.garbage {
@@ -640,10 +650,10 @@ impl History {
 
 /// Returns the records from the last command that starts at or before `index`, or `None` if there
 /// is no such command.
-pub(super) fn rows_from_index(rows: &[Arc<Event>], index: V2Index) -> Option<&[Arc<Event>]> {
+pub(super) fn rows_from_index(rows: &[Record], index: V2Index) -> Option<&[Record]> {
     // A command can have several events, so `index` may lie between the starts of two commands.
-    let end = rows.partition_point(|row| row.id.revision <= index);
-    let command_index = rows[..end].last()?.id.revision;
-    let start = rows[..end].partition_point(|row| row.id.revision < command_index);
+    let end = rows.partition_point(|row| row.id().revision <= index);
+    let command_index = rows[..end].last()?.id().revision;
+    let start = rows[..end].partition_point(|row| row.id().revision < command_index);
     Some(&rows[start..])
 }

@@ -9,11 +9,11 @@ use core::fmt;
 use super::auth::Auth;
 use super::backlog::Backlog;
 use super::cluster::ClusterRow;
-use super::event::Event;
 use super::history::{History, SliceInfo, UNHASHED};
 use super::key::Key;
 use super::keyspace::{DirectoryRow, KeyRow, Keyspace, LoadedKeys};
 use super::lease::{LeaseRow, Leases};
+use super::record::Record;
 use super::request::{RequestKey, Requests};
 use super::reserved;
 use super::row::{FORMAT, Head, Row, RowKey, hash_and_size_with};
@@ -232,7 +232,7 @@ struct LoadedRows {
     auth: Auth,
     leases: Vec<(LeaseId, LeaseRow)>,
     slices: Vec<Arc<SliceInfo>>,
-    events: Vec<Arc<Event>>,
+    events: Vec<Record>,
     lost_sizes: BTreeMap<ChangeId, u64>,
 }
 
@@ -297,7 +297,7 @@ impl LoadedRows {
             }
             (RowKey::Event(id), Row::Event(event)) => {
                 let matches_key = event.id == id;
-                self.events.push(event);
+                self.events.push(event.into());
                 matches_key
             }
             (key, row) => self.auth.restore(key, row),
@@ -359,7 +359,7 @@ impl LoadedRows {
             return Err(inconsistent("head", "a counter is out of range"));
         }
         self.slices.sort_by_key(|info| info.id);
-        self.events.sort_by_key(|event| event.id);
+        self.events.sort_by_key(Record::id);
         let slices = core::mem::take(&mut self.slices);
         let events = core::mem::take(&mut self.events);
         let keyspace = Keyspace::restore(self.keys, self.directories, self.shared_leases)

@@ -34,6 +34,7 @@ mod listing;
 mod load;
 mod query;
 mod read;
+mod record;
 mod remove;
 mod request;
 mod reserved;
@@ -69,15 +70,18 @@ pub use lease::LeaseRow;
 pub use listing::{Listed, Listing};
 pub use load::{DecodedRow, LoadError, Loader};
 pub use query::{Body, Consistency, Query, Response, Tree};
+pub use record::Record;
 pub(crate) use request::RequestKey;
 pub use request::{CachedResponse, Session};
 pub(crate) use reserved::SystemTable;
 pub use row::{Head, Row, RowKey};
 pub use row_values::{RowKind, RowValue};
 pub use snapshot::Snapshot;
+pub(crate) use space::Size;
 pub use space::{Usage, slices_to_evict};
 pub use stats::{Count, LeaseStats, StoreStats};
 pub use tag::RevisionTag;
+pub use tracker::ChangedRows;
 pub use watch::{Filter, WatchOutput};
 pub use watches::{HistoryRequest, HistoryResponse, KeyVisitor, Watches};
 
@@ -354,14 +358,15 @@ impl Store {
 
     /// The v2 event of this index, if history keeps it in memory.
     #[must_use]
-    pub fn event(&self, index: V2Index) -> Option<&Arc<Event>> {
+    pub fn event(&self, index: V2Index) -> Option<Arc<Event>> {
         if index < self.oldest() {
             return None;
         }
         match self.locate(index)? {
             EventLocation::Hot(rows) => changes(rows)
                 .map(|change| change.event)
-                .find(|event| event.id.index() == index),
+                .find(|event| event.id().index() == index)
+                .map(Record::to_v2),
             EventLocation::Cold(_) => None,
         }
     }

@@ -106,7 +106,7 @@ impl Store {
         };
         let tag = RevisionTag::removal(Visibility::Everyone, revision, meta);
         let event = Event::removal(id, at, action, Audience::Versioned(tag), path, node);
-        self.record_versioned(event.clone());
+        self.record_versioned(event.clone().into());
         match kind {
             RemovedKind::Key(_) => {}
             RemovedKind::EmptyDirectory => self.unshadow_key(&event.path),
@@ -152,7 +152,7 @@ impl Store {
         for Removed { path, node, kind } in removed {
             let id = advance(&mut next_id, 1);
             let event = Event::removal(id, at, action, Audience::Everyone, path, node);
-            self.record(event.clone());
+            self.record(event.clone().into());
             events.push(event);
             if let RemovedKind::Tree(nodes) = kind {
                 subtrees.push(nodes);

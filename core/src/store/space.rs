@@ -6,18 +6,100 @@
 //! A TTL refresh (`Content::Kept`) adds data only if it creates a missing key.
 
 use alloc::vec::Vec;
+use core::iter::Sum;
 use core::ops::{Add, Sub};
 
 use super::Store;
 use super::btree::{BTree, ByteSize};
 use super::history::SliceEvents;
-use super::key::ranks;
+use super::key::{Key, ranks};
 use super::keyspace::NODE_OVERHEAD;
 use crate::ids::V2Index;
 use crate::protocol::v3::KeyRange;
 use crate::protocol::{Command, Content, GuardedWrite, Operation, Path, Value, When};
 
-const APPENDED_NAME_BYTES: u64 = 21;
+const APPENDED_NAME_BYTES: usize = 21;
+
+/// The memory that the quota does not count: of a key, of its place in a lease, and of a v2 TTL.
+const KEY_EXTRA_BYTES: u64 = 96;
+const ATTACHMENT_BYTES: u64 = 48;
+const TTL_BYTES: u64 = 192;
+
+/// An amount of live data, by the two measures that limit it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Size {
+    /// As in [`Store::live_bytes`].
+    pub(crate) live: u64,
+    /// As in [`Store::memory_bytes`].
+    pub(crate) memory: u64,
+}
+
+impl Size {
+    /// Data that takes as much memory as the quota counts.
+    pub(super) const fn of(bytes: u64) -> Self {
+        Self {
+            live: bytes,
+            memory: bytes,
+        }
+    }
+
+    const fn uncounted(memory: u64) -> Self {
+        Self { live: 0, memory }
+    }
+
+    /// The growth when a key with a name of `name_bytes` gets a value of `value_bytes`, without its
+    /// parents. `old` is its current state.
+    pub(super) fn of_write(name_bytes: usize, value_bytes: usize, old: Option<&Key>) -> Self {
+        match old {
+            Some(old) => Self::of(value_bytes.saturating_sub(old.value.len()) as u64),
+            None => {
+                Self::of((name_bytes + value_bytes) as u64 + NODE_OVERHEAD)
+                    + Self::uncounted(KEY_EXTRA_BYTES)
+            }
+        }
+    }
+
+    /// The growth when a key is written with `lease`, which may be 0.
+    pub(super) fn of_attaching(lease: i64, old: Option<&Key>) -> Self {
+        let is_new = lease != 0 && old.is_none_or(|old| old.lease() == 0);
+        Self::uncounted(u64::from(is_new) * ATTACHMENT_BYTES)
+    }
+
+    pub(super) fn max(self, other: Self) -> Self {
+        Self {
+            live: self.live.max(other.live),
+            memory: self.memory.max(other.memory),
+        }
+    }
+}
+
+impl Add for Size {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            live: self.live + other.live,
+            memory: self.memory + other.memory,
+        }
+    }
+}
+
+impl Sub for Size {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self {
+            live: self.live - other.live,
+            memory: self.memory - other.memory,
+        }
+    }
+}
+
+impl Sum for Size {
+    fn sum<I: Iterator<Item = Self>>(sizes: I) -> Self {
+        sizes.fold(Self::default(), Add::add)
+    }
+}
 
 /// The keys and bytes under a prefix, as its quota counts them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -113,6 +195,16 @@ impl Store {
         self.keyspace.bytes()
     }
 
+    /// An estimate of the memory that the live data takes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        let attachments = self.keyspace.leases.attachments() as u64;
+        self.live_bytes()
+            + self.key_count() as u64 * KEY_EXTRA_BYTES
+            + attachments * ATTACHMENT_BYTES
+            + self.lease_count() as u64 * TTL_BYTES
+    }
+
     /// Counts the keys and bytes under a prefix, in O(log n).
     #[must_use]
     pub fn usage(&self, prefix: &[u8]) -> Usage {
@@ -151,25 +243,28 @@ impl Store {
         self.history.open_bytes()
     }
 
-    /// How much [`live_bytes`](Self::live_bytes) would grow if `command` were applied now. Zero for
-    /// a retry that already has a stored response.
+    /// How much the live data would grow if `command` were applied now. Zero for a retry that
+    /// already has a stored response.
     ///
     /// Conditions are not evaluated, because they may hold by the time the command is applied.
     #[must_use]
-    pub(crate) fn growth(&self, command: &Command) -> u64 {
+    pub(crate) fn growth(&self, command: &Command) -> Size {
         if command
             .client
             .as_ref()
             .is_some_and(|id| self.requests.is_answered(id))
         {
-            return 0;
+            return Size::default();
         }
+        let of_ttl = |is_new: bool| Size::uncounted(u64::from(is_new) * TTL_BYTES);
         if let Operation::Append(append) = &command.operation {
             let value = append.value.as_ref().map_or(0, |value| value.len());
             // The appended name includes its slash, which is all of the root's path.
             let parent = append.directory.len() - usize::from(append.directory.is_root());
-            let child = (parent + value) as u64 + APPENDED_NAME_BYTES;
-            return self.missing_bytes(&append.directory) + child + NODE_OVERHEAD;
+            let child = Size::of_write(parent + APPENDED_NAME_BYTES, value, None);
+            return self.missing_directories(&append.directory)
+                + child
+                + of_ttl(append.ttl.is_some());
         }
         if let Operation::V3(call) = &command.operation {
             return self.v3_growth(&call.request);
@@ -180,24 +275,30 @@ impl Store {
             ..
         }) = &command.operation
         else {
-            return 0;
+            return Size::default();
         };
         let value = match &put.content {
-            Content::Value(value) => value.len() as u64,
-            Content::Kept if put.when != When::Missing => return 0,
+            Content::Value(value) => value.len(),
+            Content::Kept if put.when != When::Missing => return Size::default(),
             Content::Kept | Content::Directory => 0,
         };
-        match self.keyspace.keys().get(&*put.path) {
-            Some(row) => value.saturating_sub(row.value.len() as u64),
-            None => self.missing_bytes(&put.path) + value,
+        let old = self.keyspace.keys().get(&*put.path);
+        if old.is_none() && self.keyspace.is_directory(&put.path) {
+            return Size::of(value as u64);
         }
+        let parents = put.path.parent().map(|it| self.missing_directories(&it));
+        parents.unwrap_or_default()
+            + Size::of_write(put.path.len(), value, old)
+            + of_ttl(put.ttl.is_some() && old.is_none_or(|old| old.ttl().is_none()))
     }
 
     /// The size of the directories that would have to be created for `path` to be one.
-    pub(super) fn missing_bytes(&self, path: &Path) -> u64 {
+    pub(super) fn missing_directories(&self, path: &Path) -> Size {
         let paths = core::iter::once(path.clone()).chain(path.ancestors());
         let missing = paths.take_while(|path| !self.keyspace.directories().contains_key(&**path));
-        missing.map(|path| path.len() as u64 + NODE_OVERHEAD).sum()
+        missing
+            .map(|path| Size::of(path.len() as u64 + NODE_OVERHEAD))
+            .sum()
     }
 
     /// Notes that this member no longer has the files of the slices through this v2 index.

@@ -140,6 +140,13 @@ impl RevisionTag {
 }
 
 impl Audience {
+    pub(super) const fn tag(&self) -> Option<&RevisionTag> {
+        match self {
+            Self::Versioned(tag) => Some(tag),
+            Self::Everyone | Self::Nobody | Self::Records => None,
+        }
+    }
+
     /// The audience in v2, which is never [`Audience::Versioned`].
     #[must_use]
     pub const fn v2(&self) -> Self {
@@ -172,10 +179,7 @@ impl Event {
     }
 
     pub(super) const fn tag(&self) -> Option<&RevisionTag> {
-        match &self.audience {
-            Audience::Versioned(tag) => Some(tag),
-            Audience::Everyone | Audience::Nobody | Audience::Records => None,
-        }
+        self.audience.tag()
     }
 
     /// The store's v3 revision after this record; 0 before cluster format 3.

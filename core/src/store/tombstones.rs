@@ -5,8 +5,8 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use super::event::Event;
 use super::keyspace::sorted;
+use super::record::Record;
 use super::row::{Row, RowKey};
 use super::tracker::ChangeTracker;
 use crate::ids::ChangeId;
@@ -34,8 +34,12 @@ impl Tombstones {
         })
     }
 
-    /// Adds the tombstone of a key that `event` removes, or drops that of a key that it creates.
-    pub(super) fn update(&mut self, tracker: &mut ChangeTracker, event: &Event) {
+    /// Adds the tombstone of a key that `record` removes, or drops that of a key that it creates.
+    pub(super) fn update(&mut self, tracker: &mut ChangeTracker, record: &Record) {
+        if record.tag().is_some() && self.by_key.is_empty() {
+            return;
+        }
+        let event = record.event();
         let key = event.path.as_key();
         let was_key = event.previous.as_ref().is_some_and(|it| !it.is_directory());
         let is_key = !event.action.removes() && !event.node.is_directory();

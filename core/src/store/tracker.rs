@@ -5,9 +5,11 @@ use alloc::vec::Vec;
 use core::mem;
 
 use super::key::Key;
+use super::record::Record;
 use super::row::{Row, RowKey, hash_and_size, hash_and_size_with};
 
 const SCRATCH_MAX: usize = 1 << 16;
+const ERASED_PART_ROWS: usize = 1024;
 
 /// Tracks the state hash and the rows changed since the last checkpoint.
 ///
@@ -17,8 +19,65 @@ const SCRATCH_MAX: usize = 1 << 16;
 pub(super) struct ChangeTracker {
     hash: u128,
     bytes: u64,
-    rows: BTreeMap<RowKey, Option<Row>>,
+    changed: ChangedRows,
     scratch: Vec<u8>,
+}
+
+/// The rows to write and to delete.
+#[derive(Clone, Debug, Default)]
+pub struct ChangedRows {
+    written: BTreeMap<RowKey, Row>,
+    /// The deleted rows, unsorted and with duplicates. One that is in `written` was written again.
+    ///
+    /// A map would take more memory than a deleted key frees. The list is in parts, so that growing
+    /// it never copies much.
+    erased: Vec<Vec<RowKey>>,
+}
+
+impl ChangedRows {
+    /// The changes, sorted by key and without duplicates. `None` deletes a row. From cluster format
+    /// 3 on, a key is represented by the event that wrote it.
+    pub fn iter(&self) -> impl Iterator<Item = (&RowKey, Option<&Row>)> {
+        let mut erased = Vec::with_capacity(self.len() - self.written.len());
+        erased.extend(self.erased.iter().flatten());
+        erased.sort_unstable();
+        erased.dedup();
+        let mut erased = erased.into_iter().peekable();
+        let mut written = self.written.iter().peekable();
+        core::iter::from_fn(move || {
+            match erased.next_if(|&key| written.peek().is_none_or(|it| key < it.0)) {
+                Some(key) => Some((key, None)),
+                None => written.next().map(|(key, row)| {
+                    erased.next_if_eq(&key);
+                    (key, Some(row))
+                }),
+            }
+        })
+    }
+
+    /// An upper bound on the number of changes.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.written.len() + self.erased.iter().map(Vec::len).sum::<usize>()
+    }
+
+    /// Whether no row has changed.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub(super) fn write(&mut self, key: RowKey, row: Row) {
+        self.written.insert(key, row);
+    }
+
+    fn erase(&mut self, key: RowKey) {
+        self.written.remove(&key);
+        match self.erased.last_mut() {
+            Some(part) if part.len() < ERASED_PART_ROWS => part.push(key),
+            Some(_) | None => self.erased.push(alloc::vec![key]),
+        }
+    }
 }
 
 impl ChangeTracker {
@@ -31,7 +90,10 @@ impl ChangeTracker {
         );
         let old_bytes = old.map_or(0, |row| self.hash_remove(&key, &row));
         let new_bytes = new.as_ref().map_or(0, |row| self.hash_add(&key, row));
-        self.rows.insert(key, new);
+        match new {
+            Some(row) => self.save(key, row),
+            None => self.erase(key),
+        }
         (old_bytes, new_bytes)
     }
 
@@ -56,7 +118,7 @@ impl ChangeTracker {
     }
 
     pub(super) fn save(&mut self, key: RowKey, row: Row) {
-        self.rows.insert(key, Some(row));
+        self.changed.write(key, row);
     }
 
     /// Adds a row to the hash without queuing it, and returns its encoded size.
@@ -67,12 +129,24 @@ impl ChangeTracker {
         length
     }
 
-    pub(super) fn hash_and_size(&mut self, key: &RowKey, row: &Row) -> (u128, u64) {
+    fn hash_and_size(&mut self, key: &RowKey, row: &Row) -> (u128, u64) {
         let result = hash_and_size(key, row, &mut self.scratch);
+        self.trim_scratch();
+        result
+    }
+
+    /// A record's contribution to the state hash, and its encoded size.
+    pub(super) fn hash_record(&mut self, record: &Record) -> (u128, u64) {
+        let (key, scratch) = (RowKey::Event(record.id()), &mut self.scratch);
+        let result = hash_and_size_with(&key, scratch, |bytes| record.encode_into(bytes));
+        self.trim_scratch();
+        result
+    }
+
+    fn trim_scratch(&mut self) {
         if self.scratch.capacity() > SCRATCH_MAX {
             self.scratch = Vec::new();
         }
-        result
     }
 
     pub(super) fn add(&mut self, hash: u128) {
@@ -86,7 +160,7 @@ impl ChangeTracker {
     /// Queues a row's deletion for the next checkpoint, without changing the hash. The row need not
     /// exist on disk.
     pub(super) fn erase(&mut self, key: RowKey) {
-        self.rows.insert(key, None);
+        self.changed.erase(key);
     }
 
     pub(super) fn hash(&self) -> u128 {
@@ -97,14 +171,17 @@ impl ChangeTracker {
         self.bytes
     }
 
-    pub(super) fn take(&mut self) -> BTreeMap<RowKey, Option<Row>> {
-        mem::take(&mut self.rows)
+    pub(super) fn take(&mut self) -> ChangedRows {
+        mem::take(&mut self.changed)
     }
 
     /// Requeues the changes of a failed checkpoint. Newer changes take precedence.
-    pub(super) fn merge_back(&mut self, mut older: BTreeMap<RowKey, Option<Row>>) {
-        older.extend(mem::take(&mut self.rows));
-        self.rows = older;
+    pub(super) fn merge_back(&mut self, older: ChangedRows) {
+        let newer = mem::replace(&mut self.changed, older);
+        for key in newer.erased.into_iter().flatten() {
+            self.erase(key);
+        }
+        self.changed.written.extend(newer.written);
     }
 
     /// Subtracts a row from the hash without queuing its deletion, and returns its encoded size.

@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Audience, Event};
 use super::history::{Change, SliceId};
+use super::record::Record;
 use crate::ids::{V2Index, WatchId};
-use crate::protocol::{EndReason, Path, hidden};
+use crate::protocol::{EndReason, Path, below, hidden};
 
 /// Selects the events of a v2 watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,20 +25,19 @@ impl Filter {
     /// Whether the watch receives this change. Live delivery and replay use the same test.
     #[must_use]
     pub(crate) fn matches(&self, change: &Change<'_>) -> bool {
-        let event = change.event;
-        if event.audience.v2() != Audience::Everyone {
+        let (event, path) = (change.event, change.event.path());
+        if event.audience().v2() != Audience::Everyone {
             return false;
         }
-        if event.path == self.path {
+        if *path == *self.path {
             return true;
         }
-        let below = event.path.below(&self.path);
-        if self.recursive && below.is_some_and(|names| !hidden(names)) {
+        if self.recursive && below(path, &self.path).is_some_and(|names| !hidden(names)) {
             return true;
         }
         // A watch on a removed descendant, hidden or not, receives the directory's removal.
-        let own_record = |record: &Arc<Event>| record.path.cmp(&self.path);
-        event.action.removes() && change.gone.binary_search_by(own_record).is_ok()
+        let own_record = change.gone.binary_search_by_key(&&*self.path, Record::path);
+        event.removes() && own_record.is_ok()
     }
 }
 

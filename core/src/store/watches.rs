@@ -24,8 +24,8 @@ use core::num::NonZeroUsize;
 
 use super::Store;
 use super::cold::{ColdSlices, Coverage, Loaded, outermost};
-use super::event::Event;
 use super::history::{Change, HistoryLost, SliceEvents, SliceId};
+use super::record::Record;
 use super::v3::{KeyRange, Watch, WatchUpdate};
 use super::watch::{Filter, WatchOutput};
 use crate::ids::{V2Index, WatchId};
@@ -65,7 +65,7 @@ impl Target {
         matches!(self, Self::Path(filter) if filter.matches(change))
     }
 
-    fn matches_v3(&self, row: &Event) -> bool {
+    fn matches_v3(&self, row: &Record) -> bool {
         matches!(self, Self::Range { filter, .. } if filter.matches(row))
     }
 
@@ -167,7 +167,7 @@ pub struct Watches {
     scan_work: Meter,
     indexes: KeyIndexes,
     /// The last large revision that was copied from its slice, while a watch holds it.
-    last_copy: Option<Weak<[Arc<Event>]>>,
+    last_copy: Option<Weak<[Record]>>,
     ranges: Ranges,
     ready: VecDeque<WatchOutput>,
     /// Watches that were closed while `ready` may still hold output for them.
@@ -544,14 +544,14 @@ impl Watches {
         self.len() == 0
     }
 
-    fn charge_credit(&mut self, watch: WatchId, event: &Event) {
-        let index = event.id.index();
+    fn charge_credit(&mut self, watch: WatchId, record: &Record) {
+        let index = record.id().index();
         let cursor = self
             .cursors
             .get_mut(&watch)
             .expect("an event leaves for an open watch");
         assert!(cursor.credit > 0, "watch {watch} has no credit for {index}");
-        cursor.credit -= i64::from(event.credits(self.credit_bytes));
+        cursor.credit -= i64::from(record.credits(self.credit_bytes));
         cursor.next = index.next();
         if cursor.credit <= 0 {
             self.set_state(watch, State::Idle);

@@ -273,7 +273,7 @@ impl Store {
                 },
             );
         }
-        self.record(event.clone());
+        self.record(event.clone().into());
         self.v2_index = id.revision;
         event
     }
@@ -295,7 +295,7 @@ impl Store {
         if !row.node.is_directory() {
             self.keyspace.put_versioned(&mut self.tracker, &row, true);
         }
-        self.record_versioned(row);
+        self.record_versioned(row.into());
     }
 
     pub(super) const fn next_change(&self) -> ChangeId {

@@ -6,9 +6,10 @@
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::fmt;
 use core::ops::Range;
 
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
+use xxhash_rust::xxh3::Xxh3Default;
 
 use super::error::WalError;
 use super::files::Files;
@@ -97,38 +98,141 @@ pub fn encode(
 ///
 /// # Errors
 /// `Missing`, `Damaged` or `Version` if the slice is unusable, and `File` on a read error.
-pub fn read<F: Files>(files: &F, id: ChangeId) -> Result<SliceRecords, WalError> {
-    parse(id, metadata_file::read(files, &file_name(id), BYTES_MAX)?)
+pub fn read<F: Files>(files: &F, id: ChangeId) -> Result<Vec<Vec<u8>>, WalError> {
+    parse(id, &metadata_file::read(files, &file_name(id), BYTES_MAX)?)
 }
 
-/// Verifies `bytes`, the file of slice `id`.
+/// Verifies `bytes`, the file of slice `id`, and returns its records.
 ///
 /// # Errors
 /// `Damaged` or `Version` if the slice is unusable.
-pub fn parse(id: ChangeId, bytes: Vec<u8>) -> Result<SliceRecords, WalError> {
-    let name = file_name(id);
-    let damaged = |at: usize, description| WalError::damaged(&name, at as u64, description);
-    let frame_at =
-        |at| frame::parse(&bytes, owner(id), at).ok_or_else(|| damaged(at, "checksum mismatch"));
+pub fn parse(id: ChangeId, bytes: &[u8]) -> Result<Vec<Vec<u8>>, WalError> {
+    let mut rest = bytes;
+    let read = |_, buffer: &mut [u8]| {
+        buffer.copy_from_slice(rest.split_off(..buffer.len()).unwrap_or_default());
+        Ok(())
+    };
+    let (mut decoder, mut records) = (Decoder::new(id, bytes.len() as u64, read)?, Vec::new());
+    while let Some(record) = decoder.next_record()? {
+        records.push(record.to_vec());
+    }
+    Ok(records)
+}
 
-    let header = frame_at(0)?;
-    let count = check_header(&name, id, header.body)?;
-    let mut at = header.end;
-    let mut spans = Vec::new();
-    for _ in 0..count {
-        let record = frame_at(at)?;
-        let begin = at + frame::HEADER_BYTES;
-        spans.push(begin..begin + record.body.len());
-        at = record.end;
+/// Reads and verifies a slice's file piece by piece. A large delete makes a slice as large as the
+/// store, which must not be in memory twice.
+pub struct Decoder<R> {
+    id: ChangeId,
+    /// Fills a buffer from an offset in the file. The calls are consecutive.
+    read: R,
+    file_bytes: u64,
+    /// The part of the file from the offset `start` on.
+    piece: Vec<u8>,
+    start: u64,
+    /// The offset of the next frame in `piece`.
+    next: usize,
+    records_left: u64,
+    /// The hash of the file up to the next frame, or up to the last once that was read.
+    hash: Xxh3Default,
+    is_finished: bool,
+}
+
+impl<R: FnMut(u64, &mut [u8]) -> Result<(), WalError>> Decoder<R> {
+    /// Reads the header of slice `id`.
+    ///
+    /// # Errors
+    /// As [`next_record`](Self::next_record), or `Version`.
+    pub fn new(id: ChangeId, file_bytes: u64, read: R) -> Result<Self, WalError> {
+        let mut decoder = Self {
+            id,
+            read,
+            file_bytes,
+            piece: Vec::new(),
+            start: 0,
+            next: 0,
+            records_left: 0,
+            hash: Xxh3Default::new(),
+            is_finished: false,
+        };
+        let header = decoder.next_frame(true)?;
+        decoder.records_left = check_header(&file_name(id), id, &decoder.piece[header])?;
+        Ok(decoder)
     }
-    let footer = frame_at(at)?;
-    if footer.body != xxh3_128(&bytes[..at]).to_le_bytes() {
-        return Err(damaged(at, "file hash mismatch"));
+
+    /// The number of records that have not been returned.
+    pub const fn records_left(&self) -> u64 {
+        self.records_left
     }
-    if footer.end != bytes.len() {
-        return Err(damaged(footer.end, "trailing bytes"));
+
+    /// The next record, or `None` once the whole file is verified.
+    ///
+    /// # Errors
+    /// `Damaged` if the slice is unusable, or the error from reading it.
+    pub fn next_record(&mut self) -> Result<Option<&[u8]>, WalError> {
+        if self.records_left > 0 {
+            self.records_left -= 1;
+            let record = self.next_frame(true)?;
+            return Ok(Some(&self.piece[record]));
+        }
+        if !self.is_finished {
+            let footer = self.next_frame(false)?;
+            if self.piece[footer] != self.hash() {
+                return Err(self.damaged("file hash mismatch"));
+            }
+            if self.offset() != self.file_bytes {
+                return Err(self.damaged("trailing bytes"));
+            }
+            self.is_finished = true;
+        }
+        Ok(None)
     }
-    Ok(SliceRecords { bytes, spans })
+
+    /// After the last record, the hash of the file, which is also its last bytes.
+    pub fn hash(&self) -> [u8; 16] {
+        self.hash.digest128().to_le_bytes()
+    }
+
+    /// Verifies the next frame, and returns where `piece` has its body.
+    fn next_frame(&mut self, is_hashed: bool) -> Result<Range<usize>, WalError> {
+        self.fill(frame::HEADER_BYTES)?;
+        let claimed = frame::claimed_end(&self.piece, owner(self.id), self.next) - self.next;
+        self.fill(claimed.saturating_add(frame::ALIGNMENT))?;
+        let frame = frame::parse_in_piece(&self.piece, self.start, owner(self.id), self.next);
+        let frame = frame.ok_or_else(|| self.damaged("checksum mismatch"))?;
+        let body = self.next + frame::HEADER_BYTES;
+        if is_hashed {
+            self.hash.update(&self.piece[self.next..frame.end]);
+        }
+        self.next = frame.end;
+        Ok(body..body + frame.body.len())
+    }
+
+    /// Makes `piece` hold `bytes` from the next frame on, or else the rest of the file.
+    fn fill(&mut self, bytes: usize) -> Result<(), WalError> {
+        let (buffered, offset) = (self.piece.len() - self.next, self.offset());
+        let rest = usize::try_from(self.file_bytes - offset).unwrap_or(usize::MAX);
+        if buffered >= bytes.min(rest) {
+            return Ok(());
+        }
+        self.piece.drain(..self.next);
+        (self.start, self.next) = (offset, 0);
+        self.piece.resize(bytes.max(PIECE_BYTES).min(rest), 0);
+        (self.read)(offset + buffered as u64, &mut self.piece[buffered..])
+    }
+
+    const fn offset(&self) -> u64 {
+        self.start + self.next as u64
+    }
+
+    fn damaged(&self, description: &'static str) -> WalError {
+        WalError::damaged(&file_name(self.id), self.offset(), description)
+    }
+}
+
+impl<R> fmt::Debug for Decoder<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Decoder({})", self.id)
+    }
 }
 
 /// The first record of slice `id`, if it is intact and within `start`, the start of the file.
@@ -143,26 +247,6 @@ pub fn file_bytes(records: impl Iterator<Item = usize>) -> u64 {
     let bodies = records.chain([HEADER_BYTES, size_of::<u128>()]);
     let frames = bodies.map(|body| frame::HEADER_BYTES + body.next_multiple_of(frame::ALIGNMENT));
     frames.map(|bytes| bytes as u64).sum()
-}
-
-/// The records of a slice, in the order written.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SliceRecords {
-    bytes: Vec<u8>,
-    spans: Vec<Range<usize>>,
-}
-
-impl SliceRecords {
-    /// Each record's bytes.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
-        self.spans.iter().map(|span| &self.bytes[span.clone()])
-    }
-
-    /// The hash of the file, which is also its last bytes.
-    #[must_use]
-    pub fn hash(&self) -> [u8; 16] {
-        self.bytes.last_chunk().copied().unwrap_or_default()
-    }
 }
 
 /// Validates the header and returns the number of records.
@@ -218,8 +302,7 @@ mod tests {
         assert_eq!(file_bytes([3, 0, 100].into_iter()), bytes.len() as u64);
         assert_eq!(first_record(ID, &bytes[..64]), Some(b"one".as_slice()));
         let read = read(&files, ID).expect("the data is intact");
-        let records: Vec<&[u8]> = read.iter().collect();
-        assert_eq!(records, [b"one".as_slice(), b"", &[7; 100]]);
+        assert_eq!(read, [b"one".as_slice(), b"", &[7; 100]]);
     }
 
     #[test]

@@ -68,7 +68,7 @@ fn check_arbitrary_files(data: &[u8]) {
     slice::write(&mut files, id, &[data, data]).expect("the disk has space");
     metadata_file::store(&mut files, "version", data).expect("the disk has space");
     let records = slice::read(&files, id).expect("the slice is intact");
-    assert!(records.iter().eq([data, data]), "the slice round-trips");
+    assert!(records == [data, data], "the slice round-trips");
     assert_eq!(metadata_file::load(&files, "version").as_deref(), Ok(data));
 
     let names = [slice::file_name(id), "version".into()];

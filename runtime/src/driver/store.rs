@@ -29,7 +29,7 @@ impl Driver {
         let (store, metrics) = (self.replica.store(), &self.shared.metrics.space);
         metrics
             .quota_bytes
-            .set(self.replica.policy().quota_bytes.map_or(0, gauge));
+            .set(self.replica.quota_bytes().map_or(0, gauge));
         metrics.oldest_index.set(gauge(store.oldest_available().0));
         metrics.v3_revision.set(store.v3_revision());
         metrics.v3_floor.set(store.v3_floor());
@@ -68,12 +68,11 @@ impl Driver {
             alarm.on_refusal();
             drop(alarm);
             if let Some(suppressed) = self.quota_log.admit(Instant::now()) {
-                warn!(
-                    needed,
-                    quota,
-                    suppressed,
-                    "write refused by the quota; delete keys or raise --quota-backend-bytes"
-                );
+                let advice = match self.replica.policy().quota_bytes == Some(quota) {
+                    true => "by the quota; delete keys or raise --quota-backend-bytes",
+                    false => "because the keys fill the memory; delete keys or add memory",
+                };
+                warn!(needed, quota, suppressed, "write refused {advice}");
             }
         }
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use quorate_core::session::{Outbox, Pacer, StreamLimits};
 use quorate_core::store::Header;
+use quorate_core::store::Record;
 use quorate_core::store::v3::{Notification, WatchUpdate};
 use quorate_core::{Instant, V2Index, WatchId};
 use tokio::sync::mpsc::{self, error::TrySendError};
@@ -193,8 +194,10 @@ impl Dispatch {
                 // Estimate the queue's size as if all its items were as large as this one.
                 if bytes.saturating_mul(queued + 1) > V2_UNRECORDED_BYTES {
                     let backlogs = &self.shared.backlogs;
-                    let ends = [event; 2];
-                    unread = Some(self.deliveries.add(backlogs, backlog, ends, bytes));
+                    let nodes = [Some(&event.node), event.previous.as_ref()];
+                    let value = nodes.into_iter().flatten().find_map(|it| it.value.as_ref());
+                    let (ends, address) = ([event.id; 2], value.map_or(0, |it| it.as_ptr().addr()));
+                    unread = Some(self.deliveries.add(backlogs, backlog, ends, address, bytes));
                 }
             }
             let sent = sender.try_send((item, unread));
@@ -218,7 +221,8 @@ impl Dispatch {
                 && batch.credit() as usize > V3_UNRECORDED_BYTES
             {
                 let (backlogs, bytes) = (&self.shared.backlogs, batch.credit() as usize);
-                unread = Some(self.deliveries.add(backlogs, backlog, ends, bytes));
+                let (ends, address) = (ends.map(Record::id), ends[0].address());
+                unread = Some(self.deliveries.add(backlogs, backlog, ends, address, bytes));
             }
             let _ = sender.send((notification, unread));
         }

@@ -14,7 +14,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use quorate_core::ChangeId;
-use quorate_core::store::Event;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -81,7 +80,7 @@ pub(crate) struct BacklogReader {
 pub(crate) struct Deliveries(HashMap<DeliveryKey, Weak<Delivery>>);
 
 /// Identifies deliveries that share their memory: the first and last event, their size, and the
-/// address of a value. The address tells apart two copies of the same events that were read from
+/// address of a part. The address tells apart two copies of the same events that were read from
 /// disk separately.
 type DeliveryKey = ([ChangeId; 2], usize, usize);
 
@@ -179,17 +178,15 @@ impl Deliveries {
         &mut self,
         backlogs: &Backlogs,
         backlog: &Arc<Backlog>,
-        [first, last]: [&Event; 2],
+        ends: [ChangeId; 2],
+        address: usize,
         bytes: usize,
     ) -> Unread {
         if self.0.len() >= RECENT_MAX {
             self.0.clear();
         }
-        let nodes = [Some(&first.node), first.previous.as_ref()];
-        let value = nodes.into_iter().flatten().find_map(|it| it.value.as_ref());
-        let address = value.map_or(0, |value| value.as_ptr().addr());
         // Share the delivery of another reader that still waits for the same events, if any.
-        let known = self.0.entry(([first.id, last.id], bytes, address));
+        let known = self.0.entry((ends, bytes, address));
         let known = known.or_default();
         let delivery = known.upgrade().unwrap_or_else(|| {
             let since = Instant::now();

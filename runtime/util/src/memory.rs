@@ -49,13 +49,19 @@ pub fn unthrottled_quota(client_bytes: u64) -> u64 {
 /// The live data that fits in `limit`, so that writes are refused before the process is killed.
 #[must_use]
 pub fn quota_within(limit: u64, client_bytes: u64) -> u64 {
+    data_within(limit, client_bytes).min(QUOTA_MAX)
+}
+
+/// Like [`quota_within`], but not limited to [`QUOTA_MAX`].
+#[must_use]
+pub fn data_within(limit: u64, client_bytes: u64) -> u64 {
     let allocator_bytes = limit / 5;
     let working_bytes = (limit / 5).min(WORKING_BYTES_MAX);
     let usable = limit - allocator_bytes - working_bytes;
     // During a snapshot, the receiver holds two stores, and the leader as much log as data.
     let rest = usable.saturating_sub(client_bytes).min(usable / 2);
     // A client budget near the limit must not leave a member that refuses every key.
-    rest.max(limit / 8).min(QUOTA_MAX)
+    rest.max(limit / 8)
 }
 
 /// The default memory budget for all clients, within `limit`.

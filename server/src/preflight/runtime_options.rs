@@ -6,6 +6,7 @@ use quorate_core::Config;
 use quorate_core::replica::MemoryLimit;
 use quorate_core::wal::WalLimits;
 use quorate_runtime::Options;
+use quorate_util::memory::data_within;
 
 use crate::config::Settings;
 
@@ -22,7 +23,12 @@ pub(crate) fn runtime_options(settings: &Settings) -> Options {
     };
     let base = Options::new(&settings.data_dir);
     let memory = base.memory.map(|machine| {
-        let mut limit = MemoryLimit::new(machine.total_bytes, settings.client_memory_bytes as u64);
+        let (total, clients) = (machine.total_bytes, settings.client_memory_bytes as u64);
+        // A default quota that the directory has kept from a larger machine is not a choice.
+        let chosen =
+            (!settings.has_default_quota).then(|| settings.quota_bytes.unwrap_or(u64::MAX));
+        let mut limit =
+            MemoryLimit::new(total, clients).holding(data_within(total, clients), chosen);
         // A program may have changed the option without the flag.
         limit.has_fixed_log =
             settings.has_fixed_log || settings.log_bytes_max != base.core.log_bytes_max;

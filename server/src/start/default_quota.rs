@@ -66,8 +66,8 @@ impl DefaultQuota {
             warn!(
                 quota,
                 fits,
-                "this directory's default quota does not fit in memory, so the member may run out \
-                 of memory before it refuses writes; add memory, or set --quota-backend-bytes"
+                "this directory's default quota does not fit in memory, so the member may refuse \
+                 writes or be throttled before it; add memory, or set --quota-backend-bytes"
             );
         }
         Some(quota)

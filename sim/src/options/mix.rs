@@ -122,8 +122,7 @@ impl Mix {
             | Profile::Rot
             | Profile::SyncError
             | Profile::Beyond
-            | Profile::Calm
-            | Profile::SmallKeys => {}
+            | Profile::Calm => {}
         }
         Self {
             weights,

@@ -71,8 +71,6 @@ pub enum Profile {
     Beyond,
     /// Only trouble that no client should notice, so no call may fail or wait long.
     Calm,
-    /// A member is filled with small keys, and must stay within its memory when they are deleted.
-    SmallKeys,
 }
 
 impl Profile {
@@ -96,9 +94,7 @@ impl Profile {
     ];
 
     fn all() -> impl Iterator<Item = Self> {
-        [Self::Swarm, Self::Calm, Self::SmallKeys]
-            .into_iter()
-            .chain(Self::FOCUSED)
+        [Self::Swarm, Self::Calm].into_iter().chain(Self::FOCUSED)
     }
 
     const fn name(self) -> &'static str {
@@ -120,7 +116,6 @@ impl Profile {
             Self::SyncError => "sync-error",
             Self::Beyond => "beyond",
             Self::Calm => "calm",
-            Self::SmallKeys => "small-keys",
         }
     }
 }
@@ -290,7 +285,6 @@ impl Options {
         let stream = match run.profile {
             _ if run.has_churn => 16,
             Profile::Calm => 17,
-            Profile::SmallKeys => 18,
             other => other as usize,
         };
         // One stream per `topic`, so that a new parameter does not change the others of a seed.

@@ -34,7 +34,7 @@ impl Options {
     pub(super) fn apply_profile(&mut self, draw: &mut Draw) {
         match self.run.profile {
             Profile::Swarm if self.has_churn() => self.add_churn(draw),
-            Profile::Swarm | Profile::WatchChurn | Profile::Calm | Profile::SmallKeys => {}
+            Profile::Swarm | Profile::WatchChurn | Profile::Calm => {}
             // With WAL segments this small, writes queued behind a slow disk fill several at once.
             Profile::Tiny => self.segment_bytes = *draw.pick(&[512, 1_024]),
             // In half of the runs, responses are late and come from followers.

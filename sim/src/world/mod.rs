@@ -269,7 +269,7 @@ impl Simulation {
             .event(self.ctx.now, trace::BOOTSTRAP, 0, stats.events);
         if self.checks.is_enabled() {
             verdict?;
-            drills::run(self.ctx.seed, self.ctx.options.run.profile)?;
+            drills::run(self.ctx.seed)?;
         }
         Ok(())
     }

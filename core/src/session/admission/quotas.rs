@@ -91,7 +91,7 @@ impl Quotas {
         let written = command.operation.written();
         // A command that adds nothing needs no reservation. That includes the retry of a write that
         // was already applied, which must not be refused.
-        let Some((key, length)) = written.filter(|_| store.growth(command) > 0) else {
+        let Some((key, length)) = written.filter(|_| store.growth(command).live > 0) else {
             return Ok(Reservation::default());
         };
         let mut tallies = self.tallies(store, |prefix| key.starts_with(prefix));

@@ -7,7 +7,7 @@ use super::History;
 use super::lost::RowPosition;
 use crate::ids::{V2Index, V3Revision};
 use crate::store::backlog::BYTES_PER_UNIT;
-use crate::store::row::{Row, RowKey};
+use crate::store::row::RowKey;
 use crate::store::tracker::ChangeTracker;
 
 #[derive(Clone, Debug, Default)]
@@ -42,7 +42,7 @@ impl History {
         }
         let (lost_rows, lost_through) =
             rows_through(&self.open.lost.rows, revision, |it| it.position);
-        let (rows, through) = rows_through(&self.open.events, revision, |it| RowPosition::of(it));
+        let (rows, through) = rows_through(&self.open.events, revision, RowPosition::of);
         Cut {
             slices: older,
             lost_rows,
@@ -64,10 +64,9 @@ impl History {
             if *budget == 0 {
                 return false;
             }
-            let key = RowKey::Event(event.id);
-            let (hash, bytes) = tracker.hash_and_size(&key, &Row::Event(event.clone()));
+            let (hash, bytes) = tracker.hash_record(event);
             if cut.measured < self.open.stored {
-                tracker.erase(key);
+                tracker.erase(RowKey::Event(event.id()));
             }
             cut.measured += 1;
             cut.hash = cut.hash.wrapping_add(hash);

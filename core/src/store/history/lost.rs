@@ -16,8 +16,8 @@ use core::mem;
 
 use super::{History, Open, SliceId};
 use crate::ids::{ChangeId, V2Index, V3Revision};
-use crate::store::event::Event;
-use crate::store::row::{Row, RowKey};
+use crate::store::record::Record;
+use crate::store::row::RowKey;
 use crate::store::tracker::ChangeTracker;
 use crate::time::ClusterTime;
 
@@ -48,10 +48,10 @@ pub(super) struct LostRows {
 }
 
 impl RowPosition {
-    pub(super) fn of(event: &Event) -> Self {
+    pub(super) fn of(event: &Record) -> Self {
         Self {
-            id: event.id,
-            at: event.at,
+            id: event.id(),
+            at: event.at(),
             revision: event.v3_revision(),
         }
     }
@@ -60,11 +60,11 @@ impl RowPosition {
 impl Open {
     pub(super) fn first(&self) -> Option<RowPosition> {
         let lost = self.lost.rows.first().map(|row| row.position);
-        lost.or_else(|| self.events.first().map(|it| RowPosition::of(it)))
+        lost.or_else(|| self.events.first().map(RowPosition::of))
     }
 
     pub(super) fn last(&self) -> Option<RowPosition> {
-        let event = self.events.last().map(|it| RowPosition::of(it));
+        let event = self.events.last().map(RowPosition::of);
         event.or_else(|| self.lost.rows.last().map(|row| row.position))
     }
 
@@ -107,7 +107,7 @@ impl History {
         open.lost.is_unhashed = saved_hash == UNHASHED;
         for event in loaded.events {
             let position = RowPosition::of(&event);
-            let (hash, bytes) = tracker.hash_and_size(&RowKey::Event(event.id), &Row::Event(event));
+            let (hash, bytes) = tracker.hash_record(&event);
             let size = sizes.get(&position.id).copied();
             let row = LostRow {
                 position,

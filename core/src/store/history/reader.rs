@@ -70,7 +70,7 @@ impl Outline {
     }
 
     pub(in crate::store) fn key_before(&self, position: usize) -> Option<Key> {
-        let mut key = self.rows[position].key_before()?;
+        let mut key = self.rows[position].event().key_before()?;
         let [_, previous_bytes] = self.omitted_at(position);
         key.has_locator = previous_bytes > 0;
         Some(key)

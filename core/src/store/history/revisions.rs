@@ -10,7 +10,7 @@ use core::ops::Range;
 use super::{Closed, EventLocation, History, Open, SliceEvents, SliceId, SliceInfo};
 use crate::ids::V3Revision;
 use crate::store::SystemTable;
-use crate::store::{Row, RowKey, Settings, reserved};
+use crate::store::{Record, Row, RowKey, Settings, reserved};
 use crate::time::ClusterTime;
 
 /// The most slices that are kept beyond the limits because the first is pinned; see `is_pinned`.
@@ -96,7 +96,7 @@ impl History {
             slice.revision = saved.remove(&slice.info.id.revision.0).unwrap_or(0);
         }
         let closed = self.closed.iter().map(|slice| slice.revision);
-        let open = self.open.events.iter().map(|row| row.v3_revision());
+        let open = self.open.events.iter().map(Record::v3_revision);
         saved.is_empty()
             && [0]
                 .into_iter()

@@ -193,8 +193,8 @@ impl Store {
             }
             charge(budget, &name, 0);
             if self.keyspace.lease_of(&name) == id {
-                let value_bytes = self.delete_v3(name, revision, action);
-                *budget = budget.saturating_sub(value_bytes / BYTES_PER_UNIT);
+                let record = self.delete_v3(name, revision, action);
+                *budget = budget.saturating_sub(record.payload_bytes() / BYTES_PER_UNIT);
             } else {
                 // The key was removed with its v2 directory, and only the lease still lists it.
                 self.keyspace.leases.detach(&name, id);
@@ -386,6 +386,7 @@ impl Store {
             self.v3.revision,
             mem::take(&mut write.parts),
             self.keyspace.all().bytes(),
+            self.thresholds.cheap_read_keys,
         )))
     }
 
@@ -432,15 +433,15 @@ impl Store {
         }
         // The first call for this delete adds its result, while all keys can still be counted.
         if write.parts.len() == write.done {
-            write.parts.push(Part::Ready(OpResult::Delete {
+            write.parts.push(Part::Deleted {
                 revision: if remaining > 0 {
                     revision
                 } else {
                     self.v3.revision
                 },
                 deleted: remaining as i64,
-                prev_kvs: Vec::new(),
-            }));
+                records: Vec::with_capacity(if delete.prev_kv { remaining } else { 0 }),
+            });
         }
         for _ in 0..remaining {
             if *budget == 0 {
@@ -453,12 +454,12 @@ impl Store {
                 .next()
                 .expect("the key was counted in this range");
             charge(budget, name, key.value.len());
+            let record = self.delete_v3(name.clone(), revision, Action::Delete);
             if delete.prev_kv
-                && let Some(Part::Ready(OpResult::Delete { prev_kvs, .. })) = write.parts.last_mut()
+                && let Some(Part::Deleted { records, .. }) = write.parts.last_mut()
             {
-                prev_kvs.push(key.to_kv(name));
+                records.push(record);
             }
-            self.delete_v3(name.clone(), revision, Action::Delete);
         }
         true
     }

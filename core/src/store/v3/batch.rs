@@ -8,7 +8,7 @@ use super::{KeyValue, Watch};
 use crate::ids::{V3Revision, WatchId};
 use crate::protocol::EndReason;
 use crate::store::tag::Effect;
-use crate::store::{Event, SliceEvents};
+use crate::store::{Record, SliceEvents};
 
 /// An update for one watch stream. All updates of a stream must be delivered in order.
 #[derive(Clone, Debug)]
@@ -72,7 +72,8 @@ pub struct WatchEvent {
 }
 
 impl WatchEvent {
-    pub(super) fn of(row: &Event) -> Option<Self> {
+    pub(super) fn of(record: &Record) -> Option<Self> {
+        let row = record.event();
         let (tag, key) = (row.tag()?, row.path.as_key());
         let previous = row.previous.as_ref().and_then(|node| node.value.clone());
         let value = row.node.value.clone().unwrap_or_default();
@@ -89,7 +90,7 @@ impl Batch {
     pub fn events(&self) -> impl Iterator<Item = WatchEvent> {
         self.rows()
             .filter(|row| self.filter.matches(row))
-            .filter_map(|row| WatchEvent::of(row))
+            .filter_map(WatchEvent::of)
     }
 
     /// Like [`Self::events`], for a reader that takes its time.
@@ -114,7 +115,7 @@ impl Batch {
     /// The last revision in it.
     #[must_use]
     pub fn revision(&self) -> V3Revision {
-        self.rows().next_back().map_or(0, |row| row.v3_revision())
+        self.rows().next_back().map_or(0, Record::v3_revision)
     }
 
     /// The revision through which the watch has had every event, if it is up to date after this
@@ -134,11 +135,11 @@ impl Batch {
     /// never split, so such a batch may be far larger than the credit. A watch has at most one
     /// unread.
     #[must_use]
-    pub fn overdraft(&self) -> Option<[&Event; 2]> {
+    pub fn overdraft(&self) -> Option<[&Record; 2]> {
         if !self.exhausts_credit {
             return None;
         }
-        Some([&**self.rows().next()?, &**self.rows().next_back()?])
+        Some([self.rows().next()?, self.rows().next_back()?])
     }
 
     pub(crate) fn append(&mut self, next: Self) {
@@ -148,7 +149,7 @@ impl Batch {
         self.later.extend(next.later);
     }
 
-    fn rows(&self) -> impl DoubleEndedIterator<Item = &Arc<Event>> {
+    fn rows(&self) -> impl DoubleEndedIterator<Item = &Record> {
         let later = self.later.iter();
         let later = later.flat_map(|(shared, span)| &shared[span.clone()]);
         self.shared[self.span.clone()].iter().chain(later)
@@ -156,13 +157,13 @@ impl Batch {
 }
 
 impl Watch {
-    pub(in crate::store) fn matches(&self, row: &Event) -> bool {
+    pub(in crate::store) fn matches(&self, row: &Record) -> bool {
         let is_wanted = match row.effect() {
             Effect::None => false,
             Effect::Put => !self.no_put,
             Effect::Delete => !self.no_delete,
         };
-        is_wanted && self.keys.contains(&row.path)
+        is_wanted && self.keys.contains(row.path())
     }
 }
 

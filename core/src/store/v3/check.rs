@@ -10,7 +10,7 @@ use crate::protocol::v3::{check_key, ensure};
 use crate::store::auth::End;
 use crate::store::backup::INDEX_MAX;
 use crate::store::key::Origin;
-use crate::store::keyspace::NODE_OVERHEAD;
+use crate::store::space::Size;
 use crate::store::tag::Meta;
 use crate::store::{Path, Permissions, Store, Value};
 use crate::work;
@@ -129,34 +129,34 @@ impl Store {
     }
 
     /// An upper bound on the growth of the live data, whichever branches are taken.
-    pub(in crate::store) fn v3_growth(&self, request: &Request) -> u64 {
+    pub(in crate::store) fn v3_growth(&self, request: &Request) -> Size {
         if let Request::Kv(op) = request {
             self.op_growth(op)
         } else if let Request::Import { kvs, .. } = request {
             kvs.iter()
-                .map(|kv| self.put_growth(&kv.key, &kv.value))
+                .map(|kv| self.put_growth(&kv.key, &kv.value, kv.lease))
                 .sum()
         } else {
-            u64::from(matches!(request, Request::Grant { .. })) * SharedLease::BYTES
+            Size::of(u64::from(matches!(request, Request::Grant { .. })) * SharedLease::BYTES)
         }
     }
 
-    fn op_growth(&self, op: &Op) -> u64 {
-        let branch = |ops: &[Op]| ops.iter().map(|op| self.op_growth(op)).sum::<u64>();
+    fn op_growth(&self, op: &Op) -> Size {
+        let branch = |ops: &[Op]| ops.iter().map(|op| self.op_growth(op)).sum::<Size>();
         match op {
-            Op::Range(_) | Op::Delete(_) => 0,
-            Op::Put(put) => self.put_growth(&put.key, &put.value),
+            Op::Range(_) | Op::Delete(_) => Size::default(),
+            Op::Put(put) => self.put_growth(&put.key, &put.value, put.lease),
             Op::Txn(txn) => branch(&txn.success).max(branch(&txn.failure)),
         }
     }
 
-    fn put_growth(&self, name: &Value, value: &Value) -> u64 {
-        if let Some(key) = self.keyspace.all().get(name) {
-            return value.len().saturating_sub(key.value.len()) as u64;
+    fn put_growth(&self, name: &Value, value: &Value, lease: i64) -> Size {
+        let old = self.keyspace.all().get(name);
+        let key = Size::of_write(name.len(), value.len(), old) + Size::of_attaching(lease, old);
+        if old.is_some() {
+            return key;
         }
         let parent = Path::from_key(name.clone()).and_then(|path| path.parent());
-        (name.len() + value.len()) as u64
-            + NODE_OVERHEAD
-            + parent.map_or(0, |it| self.missing_bytes(&it))
+        key + parent.map_or_else(Size::default, |it| self.missing_directories(&it))
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! Unlike watches, these reads disregard v3 compaction, which hides history without deleting it.
 
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::{KeyRange, KeyValue, WatchEvent};
@@ -10,7 +9,8 @@ use crate::ids::V3Revision;
 use crate::store::history::{Segment, SegmentRows, WholeSlices};
 use crate::store::tag::Effect;
 use crate::store::{
-    Action, Event, HistoryLost, NodeState, Outline, SliceEvents, SliceId, SliceReader, Store, Value,
+    Action, Event, HistoryLost, NodeState, Outline, Record, SliceEvents, SliceId, SliceReader,
+    Store, Value,
 };
 use crate::time::ClusterTime;
 
@@ -147,10 +147,11 @@ impl HistoryQuery {
         }
     }
 
-    fn selects(&self, row: &Event) -> bool {
+    fn selects(&self, record: &Record) -> bool {
         if !self.lists_directories {
-            return row.effect() != Effect::None && self.keys.contains(&row.path);
+            return record.effect() != Effect::None && self.keys.contains(record.path());
         }
+        let row = record.event();
         let below = self.keys.key.strip_prefix(&row.path[..]);
         let is_above = row.node.value.is_none() && below.is_some_and(|it| it.starts_with(b"/"));
         row.changes_ttl() && (is_above || self.keys.contains(&row.path))
@@ -292,7 +293,7 @@ impl HistoryView {
                     0
                 };
                 // The key counts twice: once in the new state, and once in the previous one.
-                let bytes = EVENT_BYTES + 2 * row.path.len() + values;
+                let bytes = EVENT_BYTES + 2 * row.path().len() + values;
                 if !page.events.is_empty() && page.bytes + bytes > query.bytes_max {
                     // The page is full. If it holds only this revision, the next page continues
                     // after the events on this one and those that earlier pages had (`skipped`).
@@ -337,8 +338,8 @@ impl HistoryView {
             let outline = outline_of(segment, reader)?;
             for (position, row) in outline.rows.iter().enumerate() {
                 if row.v3_revision() > after {
-                    let values = value_bytes(row, outline.omitted_at(position));
-                    visit(row.path.as_key(), row.path.len() + values);
+                    let values = value_bytes(&row.event(), outline.omitted_at(position));
+                    visit(&row.key(), row.path().len() + values);
                 }
             }
         }
@@ -356,7 +357,7 @@ impl HistoryView {
         load: &mut dyn FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,
     ) -> Result<Option<V3Revision>, HistoryGone> {
         let earlier = self.segments.partition_point(|it| match &it.rows {
-            SegmentRows::Hot(rows) => rows.last().is_none_or(|row| row.at <= stamp),
+            SegmentRows::Hot(rows) => rows.last().is_none_or(|row| row.at() <= stamp),
             SegmentRows::Cold(info) => info.at <= stamp,
         });
         let mut found = self.segments[..earlier].last().map(|it| it.last);
@@ -364,8 +365,8 @@ impl HistoryView {
             found = Some(self.revision);
         } else if let Some(segment) = self.segments.get(earlier) {
             let rows = outline_of(segment, &mut WholeSlices(load))?.rows;
-            let row = rows[..rows.partition_point(|row| row.at <= stamp)].last();
-            found = found.max(row.map(|row| row.v3_revision()));
+            let row = rows[..rows.partition_point(|row| row.at() <= stamp)].last();
+            found = found.max(row.map(Record::v3_revision));
         }
         Ok(found.map(|revision| revision.min(self.revision)))
     }
@@ -383,21 +384,22 @@ impl HistoryView {
         };
         let rows = outline_of(segment, &mut WholeSlices(load))?.rows;
         let first = rows.get(rows.partition_point(|row| row.v3_revision() < self.oldest));
-        Ok(first.map_or(self.clock, |row| row.at))
+        Ok(first.map_or(self.clock, Record::at))
     }
 }
 
 impl HistoryEvent {
     /// `omitted` has the lengths of the record's value and previous value if a locator stands in
     /// their place, and otherwise 0. Returns `None` for a record without v3 fields.
-    fn of(row: &Arc<Event>, omitted: [u32; 2]) -> Option<Self> {
+    fn of(record: &Record, omitted: [u32; 2]) -> Option<Self> {
+        let row = &*record.event();
         let tag = row.tag()?;
         // A record shows a v3 lease to v2 as a TTL. Only a node without a lease has a TTL of its
         // own.
         let deadline = |node: Option<&NodeState>, lease: i64| {
             Some(node?.lease.filter(|_| lease == 0)?.deadline)
         };
-        let mut change = WatchEvent::of(row)?;
+        let mut change = WatchEvent::of(record)?;
         // A directory has no v3 metadata, so only its path and the revision are reported.
         if row.node.value.is_none() {
             change.is_delete = row.action.removes();

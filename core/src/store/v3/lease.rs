@@ -82,6 +82,10 @@ impl SharedLeases {
         self.due.iter().map(|&((_, id), _)| id)
     }
 
+    pub(in crate::store) const fn attachments(&self) -> usize {
+        self.attached.len()
+    }
+
     pub(in crate::store) const fn bytes(&self) -> u64 {
         self.rows.len() as u64 * SharedLease::BYTES
     }

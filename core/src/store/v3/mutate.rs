@@ -10,7 +10,7 @@ use crate::ids::V3Revision;
 use crate::store::key::{Key, Origin};
 use crate::store::keyspace::NodeRef;
 use crate::store::tag::{Effect, Meta, RevisionTag, Visibility};
-use crate::store::{Action, Audience, Event, NodeState, Path, Store, Value};
+use crate::store::{Action, Audience, Event, NodeState, Path, Record, Store, Value};
 
 impl Store {
     /// Writes a key at `revision` and returns its previous state. With `imported`, the key gets
@@ -77,13 +77,13 @@ impl Store {
         self.put_v3(&put, self.v3.revision, Some(Meta::of(kv)));
     }
 
-    /// Deletes an existing key at `revision`, and returns the length of its value.
+    /// Deletes an existing key at `revision`, and returns the record of that.
     pub(in crate::store) fn delete_v3(
         &mut self,
         name: Value,
         revision: V3Revision,
         action: Action,
-    ) -> usize {
+    ) -> Record {
         let path = Path::unchecked(name);
         let is_path = Path::can_name_key(&path);
         let key = self.keyspace.take_key(&mut self.tracker, &path, is_path);
@@ -91,11 +91,11 @@ impl Store {
         self.release(&node);
         let is_visible = is_path && !self.keyspace.is_directory(&path);
         let tag = RevisionTag::removal(Visibility::of(is_visible), revision, Some(key.meta()));
-        self.record_removal(path.clone(), node, action, tag);
+        let record = self.record_removal(path.clone(), node, action, tag);
         if is_visible {
             self.prune_parents(&path);
         }
-        key.value.len()
+        record
     }
 
     /// Removes the empty directories above a removed node, if v3 created them only as its parents.
@@ -163,16 +163,24 @@ impl Store {
         });
         self.keyspace
             .put_versioned(&mut self.tracker, &row, is_path);
-        self.record_versioned(row);
+        self.record_versioned(row.into());
     }
 
-    fn record_removal(&mut self, path: Path, node: NodeState, action: Action, tag: RevisionTag) {
+    fn record_removal(
+        &mut self,
+        path: Path,
+        node: NodeState,
+        action: Action,
+        tag: RevisionTag,
+    ) -> Record {
         let (id, audience) = (self.next_change(), Audience::Versioned(tag));
-        self.record_versioned(Event::removal(id, self.clock, action, audience, path, node));
+        let record = Record::from(Event::removal(id, self.clock, action, audience, path, node));
+        self.record_versioned(record.clone());
+        record
     }
 
-    pub(in crate::store) fn record_versioned(&mut self, row: Arc<Event>) {
-        self.v2_index = row.id.revision;
+    pub(in crate::store) fn record_versioned(&mut self, row: Record) {
+        self.v2_index = row.id().revision;
         self.v3.revision = row.v3_revision();
         self.record(row);
     }

@@ -8,14 +8,14 @@ use alloc::vec::{IntoIter, Vec};
 
 use super::plan::{PlannedOp, Planner};
 use super::source::Source;
-use super::{Error, KeyRange, Op, OpResult, Range, Reply, View};
+use super::{Error, KeyRange, KeyValue, Op, OpResult, Range, Reply, View, WatchEvent};
 use crate::encoding;
 use crate::ids::{ChangeId, V3Revision};
 use crate::store::history::WholeSlices;
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::{
-    Action, Audience, Auth, CachedResponse, Event, HistoryLost, NodeState, Path, SliceEvents,
-    SliceId, SliceReader,
+    Action, Audience, Auth, CachedResponse, Event, HistoryLost, NodeState, Path, Record,
+    SliceEvents, SliceId, SliceReader,
 };
 use crate::time::ClusterTime;
 
@@ -73,6 +73,13 @@ pub(super) enum Read {
 #[derive(Clone, Debug)]
 pub(super) enum Part {
     Ready(OpResult),
+    /// A delete. It has its `records` if the client wants the previous values, which only the
+    /// client's member then has to decode.
+    Deleted {
+        revision: V3Revision,
+        deleted: i64,
+        records: Vec<Record>,
+    },
     Branch {
         succeeded: bool,
         len: usize,
@@ -92,6 +99,13 @@ impl Part {
             source,
         }
     }
+
+    fn records(&self) -> &[Record] {
+        match self {
+            Self::Deleted { records, .. } => records,
+            Self::Ready(_) | Self::Branch { .. } | Self::Deferred { .. } => &[],
+        }
+    }
 }
 
 impl Outcome {
@@ -109,11 +123,16 @@ impl Outcome {
         }
     }
 
-    pub(super) fn of_write(revision: V3Revision, parts: Vec<Part>, store_bytes: u64) -> Self {
-        if parts
-            .iter()
-            .any(|part| matches!(part, Part::Deferred { .. }))
-        {
+    /// The outcome of a write, evaluated at once unless it has deferred ranges, or returns more
+    /// than `cheap_keys` deleted keys.
+    pub(super) fn of_write(
+        revision: V3Revision,
+        parts: Vec<Part>,
+        store_bytes: u64,
+        cheap_keys: usize,
+    ) -> Self {
+        let deleted: usize = parts.iter().map(|part| part.records().len()).sum();
+        if deleted > cheap_keys || parts.iter().any(|it| matches!(it, Part::Deferred { .. })) {
             return Self {
                 revision,
                 body: Body::Written(parts),
@@ -167,7 +186,7 @@ impl Outcome {
     /// keys. Both branches of a transaction count. Keys and values are shared with the store.
     #[must_use]
     pub fn evaluation_bytes(&self) -> usize {
-        let (mut results, mut temporary) = (0_usize, 0);
+        let (mut results, mut temporary, mut decoded) = (0_usize, 0, 0);
         let mut add = |range: &Range, source: &Source| {
             results = results.saturating_add(range.result_bytes(&source.start.keys));
             temporary = range.temporary_bytes(&source.start.keys).max(temporary);
@@ -176,6 +195,7 @@ impl Outcome {
             Body::Ready(_) => {}
             Body::Written(parts) => {
                 for part in parts {
+                    decoded += part.records().iter().map(decoded_bytes).sum::<usize>();
                     if let Part::Deferred { range, source, .. } = part {
                         add(range, source);
                     }
@@ -191,7 +211,7 @@ impl Outcome {
                 Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => {}
             },
         }
-        results.saturating_add(temporary)
+        results.saturating_add(temporary).saturating_add(decoded)
     }
 
     /// Whether [`evaluate`](Self::evaluate) may load history slices.
@@ -431,6 +451,19 @@ impl Assembler<'_> {
         }
         let result = match part {
             Part::Ready(result) => result,
+            Part::Deleted {
+                revision,
+                deleted,
+                records,
+            } => {
+                let mut prev_kvs = Vec::with_capacity(records.len());
+                prev_kvs.extend(records.iter().filter_map(|it| WatchEvent::of(it)?.prev_kv));
+                OpResult::Delete {
+                    revision,
+                    deleted,
+                    prev_kvs,
+                }
+            }
             Part::Deferred {
                 revision,
                 range,
@@ -459,6 +492,13 @@ impl Assembler<'_> {
         let fits = self.returned_bytes <= self.store_bytes + OVERLAP_BYTES_MAX;
         fits.then_some(result).ok_or(Error::ResponseTooLarge)
     }
+}
+
+/// The memory of the key that `record` has deleted, in a reply. The allocations of a name and a
+/// value take about as much again as their handles.
+fn decoded_bytes(record: &Record) -> usize {
+    let copied = record.shared().map_or(record.payload_bytes(), |_| 0);
+    2 * size_of::<KeyValue>() + copied
 }
 
 fn returned_bytes(result: &OpResult) -> u64 {

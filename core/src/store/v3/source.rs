@@ -102,17 +102,17 @@ impl Source {
             let outline = segment.load(reader)?;
             for position in positions(&outline, revision, self.start.revision) {
                 let row = &outline.rows[position];
-                let is_change = row.effect() != Effect::None && range.contains(&row.path);
-                if !is_change || !is_unresolved(view, &absent, &row.path) {
+                let is_change = row.effect() != Effect::None && range.contains(row.path());
+                if !is_change || !is_unresolved(view, &absent, row.path()) {
                     continue;
                 }
                 // The version is newer if this is a later change of a key that `absent` omits.
                 let key = outline.key_before(position).filter(is_old);
                 if key.is_none() && absent_bytes < self.absent_bytes_max {
-                    absent_bytes += NODE_OVERHEAD + row.path.len() as u64;
-                    absent.insert(row.path.as_key().clone());
+                    absent_bytes += NODE_OVERHEAD + row.path().len() as u64;
+                    absent.insert(row.key());
                 }
-                view.set(row.path.as_key(), key);
+                view.set(&row.key(), key);
             }
             // Only a cold segment can fail to load. Those before it are closed slices, which never
             // end inside a revision.
@@ -168,7 +168,7 @@ impl Source {
             let outline = segment.load(reader)?;
             let found = positions(&outline, revision, self.start.revision).find(|&position| {
                 let row = &outline.rows[position];
-                row.effect() != Effect::None && range.contains(&row.path)
+                row.effect() != Effect::None && range.contains(row.path())
             });
             if let Some(position) = found {
                 return Ok(Some((outline, position)));

@@ -11,11 +11,11 @@ use super::{Api, State, Target, Watches};
 use crate::ids::WatchId;
 use crate::protocol::EndReason;
 use crate::store::history::{EventLocation, Slice, changes, rows_from_index};
-use crate::store::{Event, SliceEvents, Store, WatchOutput};
+use crate::store::{Record, SliceEvents, Store, WatchOutput};
 use crate::work;
 
 enum Selection {
-    Records(Vec<Arc<Event>>),
+    Records(Vec<Record>),
     All,
     Pending,
 }
@@ -66,7 +66,7 @@ impl Watches {
         let cold;
         let (slice, records) = match location {
             Some(EventLocation::Hot(records @ [first, ..])) => {
-                (store.history.slice(first.id), records)
+                (store.history.slice(first.id()), records)
             }
             Some(EventLocation::Cold(info)) => {
                 if let Some(slice) = cursor.slice.filter(|&slice| slice != info.id) {
@@ -129,13 +129,13 @@ impl Watches {
         store: &Store,
         watch: WatchId,
         slice: Slice<'_>,
-        records: &[Arc<Event>],
+        records: &[Record],
     ) -> Selection {
         let limit = store.thresholds.matched_rows_max;
         if records.len() <= limit {
             return Selection::All;
         }
-        let index = self.indexes.of(slice.rows[0].id);
+        let index = self.indexes.of(slice.rows[0].id());
         if !index.is_worthwhile(slice.rows, store.thresholds.scans_per_index) {
             // Count the records that this scan may visit without an index. Enough of them justify
             // one.
@@ -168,15 +168,10 @@ impl Watches {
 
     /// Sends a v2 watch its events among `records`. Returns the number visited, and whether the
     /// watch got past all of them.
-    fn scan_events(
-        &mut self,
-        watch: WatchId,
-        records: &[Arc<Event>],
-        budget: usize,
-    ) -> (usize, bool) {
+    fn scan_events(&mut self, watch: WatchId, records: &[Record], budget: usize) -> (usize, bool) {
         let mut visited = 0;
         for change in changes(records) {
-            let index = change.event.id.index();
+            let index = change.event.id().index();
             let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
             if index < cursor.next {
                 continue;
@@ -199,22 +194,17 @@ impl Watches {
 
     /// Moves a v2 watch through `records`, visiting only the commands of the `selected` records and
     /// the last command, which shows where `records` end.
-    fn skip_to_events(
-        &mut self,
-        watch: WatchId,
-        records: &[Arc<Event>],
-        selected: &[Arc<Event>],
-    ) -> usize {
+    fn skip_to_events(&mut self, watch: WatchId, records: &[Record], selected: &[Record]) -> usize {
         let mut visited = 0;
         for command in selected
             .iter()
             .chain(records.last())
-            .map(|it| it.id.revision)
+            .map(|it| it.id().revision)
         {
             let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
             cursor.next = cursor.next.max(command);
-            let start = records.partition_point(|record| record.id.revision < command);
-            let end = records.partition_point(|record| record.id.revision <= command);
+            let start = records.partition_point(|record| record.id().revision < command);
+            let end = records.partition_point(|record| record.id().revision <= command);
             let (count, is_past) = self.scan_events(watch, &records[start..end], self.scan_max);
             visited += count;
             if !is_past || visited >= self.scan_max {
@@ -230,7 +220,7 @@ impl Watches {
         store: &Store,
         watch: WatchId,
         slice: Slice<'_>,
-        records: &[Arc<Event>],
+        records: &[Record],
         budget: usize,
     ) -> usize {
         let cursor = self.cursors.get_mut(&watch).expect("the watch is open");
@@ -254,17 +244,17 @@ impl Watches {
 
     /// The records of `revision` as a span of an array that batches can share: the slice itself, or
     /// else a copy that the watches of this revision reuse.
-    fn share(&mut self, slice: Slice<'_>, revision: &[Arc<Event>]) -> (SliceEvents, Range<usize>) {
-        let first = revision[0].id;
+    fn share(&mut self, slice: Slice<'_>, revision: &[Record]) -> (SliceEvents, Range<usize>) {
+        let first = revision[0].id();
         // An unread batch keeps its array alive, so that must not be much larger than the revision.
         if let Some(shared) = slice.shared.filter(|it| it.len() <= 2 * revision.len()) {
-            let start = shared.partition_point(|record| record.id < first);
+            let start = shared.partition_point(|record| record.id() < first);
             return (shared.clone(), start..start + revision.len());
         }
         // Copying is cheap enough: a huge revision closes its slice and makes up most of it, so it
         // is shared above.
         let copy = self.last_copy.as_ref().and_then(|it| it.upgrade());
-        let is_same = |copy: &SliceEvents| copy[0].id == first && copy.len() == revision.len();
+        let is_same = |copy: &SliceEvents| copy[0].id() == first && copy.len() == revision.len();
         let copy = copy.filter(is_same).unwrap_or_else(|| {
             self.scan_work.add(revision.len() as u64 / 16);
             revision.into()
@@ -276,8 +266,8 @@ impl Watches {
     fn skip_to_revisions(
         &mut self,
         watch: WatchId,
-        records: &[Arc<Event>],
-        selected: &[Arc<Event>],
+        records: &[Record],
+        selected: &[Record],
     ) -> usize {
         let visited = self.match_revisions(watch, selected, usize::MAX, usize::MAX);
         // If the credit sufficed for all selected records, the rest of `records` has nothing to
@@ -297,7 +287,7 @@ impl Watches {
     fn match_revisions(
         &mut self,
         watch: WatchId,
-        records: &[Arc<Event>],
+        records: &[Record],
         budget: usize,
         records_max: usize,
     ) -> usize {

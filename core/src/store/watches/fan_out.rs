@@ -6,7 +6,6 @@
 //! after it waiting for long, those watches are *demoted*: they become lagging instead. They then
 //! get several revisions at a time from history, and no longer delay the watches of other keys.
 
-use alloc::sync::Arc;
 use alloc::vec::{IntoIter, Vec};
 use core::ops::Bound;
 
@@ -14,7 +13,7 @@ use super::ranges::{cost, first_revision, position};
 use super::{Api, Listeners, State, Watches};
 use crate::ids::WatchId;
 use crate::store::history::{Change, EventLocation, changes};
-use crate::store::{Event, Path, SliceEvents, Store, WatchOutput};
+use crate::store::{Path, Record, SliceEvents, Store, WatchOutput};
 use crate::work::{self, Meter};
 
 const DEMOTED_PER_LOOKUP: usize = 8;
@@ -40,7 +39,7 @@ pub(super) enum Offer {
 #[derive(Clone, Copy)]
 enum Item<'a> {
     Event(&'a Change<'a>),
-    Revision(&'a [Arc<Event>]),
+    Revision(&'a [Record]),
 }
 
 impl Item<'_> {
@@ -86,7 +85,7 @@ impl Watches {
                 break;
             };
             for change in changes(records) {
-                let index = change.event.id.index();
+                let index = change.event.id().index();
                 if index > self.seen {
                     if !self.offer(store, Item::Event(&change), recorded.0 - index.0) {
                         return false;
@@ -114,7 +113,7 @@ impl Watches {
                 self.rescan(store);
                 break;
             };
-            let Some(revision) = records.first().map(|record| record.v3_revision()) else {
+            let Some(revision) = records.first().map(Record::v3_revision) else {
                 break;
             };
             let later = (recorded - revision).cast_unsigned();
@@ -184,18 +183,18 @@ impl Watches {
     fn find(&self, item: Item<'_>, record: usize, limit: usize, found: &mut Vec<WatchId>) {
         let change = match item {
             Item::Revision(records) => {
-                return self.ranges.live.find(&records[record].path, limit, found);
+                return self.ranges.live.find(records[record].path(), limit, found);
             }
             Item::Event(change) => change,
         };
         // A v2 event concerns the watches of its path, the recursive watches of its ancestors and,
         // if it removed a directory, the watches of the removed descendants (`gone`).
-        let path = &change.event.path;
+        let path = &Path::unchecked(change.event.key());
         let above = path.ancestors().filter_map(|above| self.live.get(&above));
         let removed = change.gone.first().zip(change.gone.last());
         let removed = removed.into_iter().flat_map(|(first, last)| {
-            let range = (Bound::Included(&first.path), Bound::Included(&last.path));
-            self.live.range::<Path, _>(range)
+            let range = (Bound::Included(first.path()), Bound::Included(last.path()));
+            self.live.range::<[u8], _>(range)
         });
         let watches = (self.live.get(path).into_iter().flat_map(Listeners::all))
             .chain(above.flat_map(|listeners| &listeners.recursive))
@@ -219,18 +218,18 @@ impl Watches {
             };
             match item {
                 Item::Event(change) => {
-                    if cursor.next <= change.event.id.index() && cursor.filter.matches(change) {
+                    if cursor.next <= change.event.id().index() && cursor.filter.matches(change) {
                         notified.push(watch);
                         self.charge_credit(watch, change.event);
                     }
                 }
                 Item::Revision(records) => {
                     let revision = position(records[0].v3_revision());
-                    let matches = |record: &Arc<Event>| cursor.filter.matches_v3(record);
+                    let matches = |record: &Record| cursor.filter.matches_v3(record);
                     if cursor.next <= revision && records.iter().any(matches) {
                         cursor.next = revision.next();
                         let (records, bytes) = shared.get_or_insert_with(|| {
-                            let bytes: usize = records.iter().map(|record| cost(record)).sum();
+                            let bytes: usize = records.iter().map(cost).sum();
                             (SliceEvents::from(records), bytes)
                         });
                         self.send_batch(watch, records.clone(), 0..records.len(), *bytes);

@@ -4,11 +4,10 @@
 //! several scans to build, so a slice gets one only after watches have wasted that much on it.
 
 use alloc::collections::{BTreeSet, VecDeque};
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::ids::ChangeId;
-use crate::store::{Event, SliceId, Value};
+use crate::store::{Record, SliceId, Value};
 use crate::work::{self, Meter};
 
 /// Watches that catch up together move through the slices together, so few are in use at once.
@@ -53,21 +52,20 @@ impl KeyIndexes {
 impl KeyIndex {
     /// Whether to use this index: it is complete, or scans of `slice` have visited `ratio` times as
     /// many records as it would take to complete it.
-    pub(super) fn is_worthwhile(&self, slice: &[Arc<Event>], ratio: u64) -> bool {
+    pub(super) fn is_worthwhile(&self, slice: &[Record], ratio: u64) -> bool {
         let missing = slice.len().saturating_sub(self.records.len());
         self.wasted >= missing as u64 * ratio
     }
 
     /// Adds the missing records of `slice` while there is budget. Returns whether it covers them
     /// all.
-    pub(super) fn complete(&mut self, slice: &[Arc<Event>], work: &mut Meter) -> bool {
+    pub(super) fn complete(&mut self, slice: &[Record], work: &mut Meter) -> bool {
         for record in slice.iter().skip(self.records.len()) {
             if !work.has_budget() {
                 return false;
             }
             work.add(work::LOOKUP);
-            self.records
-                .insert((record.path.as_key().clone(), record.id));
+            self.records.insert((record.key(), record.id()));
         }
         self.wasted = 0;
         true
@@ -78,19 +76,19 @@ impl KeyIndex {
     /// `records`.
     pub(super) fn select(
         &self,
-        records: &[Arc<Event>],
+        records: &[Record],
         first: &Value,
         is_within: impl Fn(&[u8]) -> bool,
         limit: usize,
-    ) -> Option<Vec<Arc<Event>>> {
-        let entries = self.records.range((first.clone(), records.first()?.id)..);
+    ) -> Option<Vec<Record>> {
+        let entries = self.records.range((first.clone(), records.first()?.id())..);
         let entries = entries.take_while(|(key, _)| is_within(key));
         let mut ids: Vec<_> = entries.take(limit + 1).map(|&(_, id)| id).collect();
         if ids.len() > limit {
             return None;
         }
         ids.sort_unstable();
-        let found = |id| records.binary_search_by_key(id, |record| record.id).ok();
+        let found = |id| records.binary_search_by_key(id, Record::id).ok();
         Some(
             ids.iter()
                 .filter_map(found)

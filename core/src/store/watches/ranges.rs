@@ -13,7 +13,7 @@ use crate::ids::{V2Index, V3Revision, WatchId};
 use crate::protocol::EndReason;
 use crate::store::history::first_position;
 use crate::store::v3::{Batch, Notification, Watch, WatchUpdate};
-use crate::store::{Event, SliceEvents, Store};
+use crate::store::{Record, SliceEvents, Store};
 use crate::work;
 
 pub(super) const RECORD_BYTES: usize = 256;
@@ -267,11 +267,11 @@ fn remove(streams: &mut BTreeMap<u64, BTreeSet<WatchId>>, stream: u64, watch: Wa
     was_there
 }
 
-pub(super) fn first_revision(records: &[Arc<Event>]) -> &[Arc<Event>] {
-    let revision = records.first().map(|record| record.v3_revision());
+pub(super) fn first_revision(records: &[Record]) -> &[Record] {
+    let revision = records.first().map(Record::v3_revision);
     &records[..first_position(records, |record| Some(record.v3_revision()) != revision)]
 }
 
-pub(super) fn cost(record: &Event) -> usize {
+pub(super) fn cost(record: &Record) -> usize {
     RECORD_BYTES + record.payload_bytes()
 }

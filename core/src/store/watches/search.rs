@@ -175,7 +175,7 @@ fn wider_searches(searches: &[Search]) -> Vec<Option<usize>> {
 
 pub(super) fn loaded(events: SliceEvents, coverage: Option<Coverage>) -> Loaded {
     Loaded {
-        bytes: events.iter().map(|it| cost(it)).sum(),
+        bytes: events.iter().map(cost).sum(),
         events,
         coverage,
     }

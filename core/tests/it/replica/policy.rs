@@ -5,7 +5,7 @@
 use std::num::NonZeroUsize;
 
 use quorate_core::raft::MessageBody;
-use quorate_core::replica::{Input, ReplyBody};
+use quorate_core::replica::{Input, MemoryLimit, ReplyBody};
 use quorate_core::store::{
     Append, Command, Consistency, Content, Operation, Publish, Refusal, When, slices_to_evict,
 };
@@ -330,4 +330,44 @@ fn the_first_indexes_are_reserved_by_the_input_that_elects_the_leader() {
     };
     member.receive(3, 2, vote);
     assert_eq!(member.replica.raft().last(), last);
+}
+
+/// Fills a member whose quota of `QUOTA` bytes just fits in its memory, and returns the live bytes.
+fn fill_memory(member: &mut Member, value_bytes: usize) -> u64 {
+    const QUOTA: u64 = 200_000;
+    member.update_policy(|policy| {
+        policy.quota_bytes = Some(QUOTA);
+        policy.memory = Some(MemoryLimit::new(0, 0).holding(QUOTA, None));
+    });
+    let write = |number| set_sized(&format!("/keys/{number}"), value_bytes);
+    let count = (0..)
+        .take_while(|&it| member.write(write(it)).is_ok())
+        .count();
+    assert_over_quota(member, write(count));
+    member.replica.store().live_bytes()
+}
+
+#[test]
+fn small_keys_are_refused_when_they_fill_the_memory_and_large_ones_at_the_quota() {
+    let mut member = Member::single(Config::default());
+    assert!(fill_memory(&mut member, 1024) > 198_000);
+    assert_eq!(member.replica.quota_bytes(), Some(200_000));
+    member.write(delete_tree("/keys")).unwrap();
+
+    let live_bytes = fill_memory(&mut member, 32);
+    assert!((130_000..150_000).contains(&live_bytes), "{live_bytes}");
+    let shown = member.replica.quota_bytes().unwrap();
+    assert!((live_bytes..live_bytes + 300).contains(&shown), "{shown}");
+}
+
+#[test]
+fn a_member_with_more_keys_than_memory_takes_overwrites_and_deletes() {
+    let mut member = Member::single(Config::default());
+    fill_memory(&mut member, 32);
+    let limit = MemoryLimit::new(0, 0).holding(1_000, None);
+    member.update_policy(|policy| policy.memory = Some(limit));
+    assert_over_quota(&mut member, set("/new"));
+    member.write(set_sized("/keys/0", 32)).unwrap();
+    member.write(delete_tree("/keys")).unwrap();
+    member.write(set("/new")).unwrap();
 }

@@ -5,8 +5,9 @@
 use quorate_core::codec::encode_frame;
 use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::raft::Payload;
+use quorate_core::store::Record;
 use quorate_core::store::v3::{Error, KeyRange, Request};
-use quorate_core::store::{DecodedRow, Loader, Refusal, Row, RowKey, Store};
+use quorate_core::store::{DecodedRow, Loader, Refusal, RowKey, Store};
 use quorate_core::{Index, WatchId};
 
 use super::requests::{format_kvs, keys, put, read_all_at, v3_command};
@@ -58,7 +59,7 @@ impl TestStore {
             .store
             .slices()
             .flat_map(|slice| &*self.tables.slices[&slice.id]);
-        let events = events.map(|event| Row::Event(event.clone()).encode());
+        let events = events.map(Record::encode);
         let mut rows = self.tables.rows.values().cloned().chain(events);
         rows.any(|row| {
             row.windows(text.len())

@@ -43,7 +43,7 @@ struct IndexedSlices<'a>(&'a TestStore, usize);
 impl SliceReader for IndexedSlices<'_> {
     fn may_change(&mut self, slice: SliceId, keys: &KeyRange) -> bool {
         let events = &self.0.tables.slices[&slice];
-        events.iter().any(|event| keys.contains(&event.path))
+        events.iter().any(|event| keys.contains(event.path()))
     }
 
     fn may_change_wanted(
@@ -53,7 +53,7 @@ impl SliceReader for IndexedSlices<'_> {
         is_wanted: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         let mut events = self.0.tables.slices[&slice].iter();
-        events.any(|event| keys.contains(&event.path) && is_wanted(&event.path))
+        events.any(|event| keys.contains(event.path()) && is_wanted(event.path()))
     }
 
     fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {

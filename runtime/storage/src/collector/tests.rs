@@ -565,8 +565,8 @@ fn an_index_agrees_with_its_slice_whatever_happens_to_its_file() {
             let is_broken = files.next_to_scrub() == Some(id);
             assert_eq!(may_change, expected || is_broken, "{what}");
             if is_broken {
-                let records = history::read_records(&files.directory, id).expect("readable");
-                files.repair_index(id, &records);
+                let index = index::Built::read(&files.directory, id, |_| {}).expect("readable");
+                files.repair_index(id, &index);
             }
         }
         let (old, _) = files.old_values(id, 0..id.revision.0).expect("readable");

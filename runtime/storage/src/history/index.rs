@@ -15,6 +15,8 @@
 //! target. A client's read that finds a mismatch goes to the slice, and leaves the index for the
 //! scrub to rebuild. A collection or a scan of all keys needs the index, and rebuilds it itself.
 
+mod builder;
+
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,18 +24,19 @@ use std::sync::atomic::Ordering;
 
 use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{KeyVisitor, SliceId, Value};
-use quorate_core::wal::slice::{self, SliceRecords};
-use quorate_core::wal::{Files as _, WalError};
+use quorate_core::wal::{Files as _, WalError, slice};
 use serde::{Deserialize, Serialize};
-use tracing::{debug, warn};
+use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{HEADER_MARKER, SliceFiles, decode, read_records};
+pub(super) use self::builder::Builder;
+pub(crate) use self::builder::Built;
+use super::SliceFiles;
+use super::file::SliceHash;
 use crate::disk::{File, Mode};
 use crate::files::Directory;
 use crate::sync::lock;
 use crate::values::ValueRef;
-use crate::values::packed::Packed;
 
 const MAGIC: [u8; 4] = *b"qri1";
 /// Enough for the magic and any pointer.
@@ -41,9 +44,6 @@ const HEADER_BYTES: usize = 32;
 /// Identifies the summary in the cache, where a page is identified by its hash.
 const CACHED_SUMMARY: u64 = 0;
 const CACHED_PAGE_BYTES: usize = 192;
-
-/// The last bytes of a slice's file, which are a hash of the others.
-pub(super) type SliceHash = [u8; 16];
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Pointer {
@@ -103,106 +103,6 @@ pub(crate) fn file_name(id: SliceId) -> String {
     slice::file_name(SliceId { sub: 1, ..id })
 }
 
-#[derive(Default)]
-pub(super) struct Builder {
-    events: Vec<(Value, u64)>,
-    references: Vec<ValueRef>,
-    changes_ttl: bool,
-    replaced_bytes: u64,
-    has_invalid_record: bool,
-}
-
-impl Builder {
-    pub(super) fn add(&mut self, record: &[u8]) {
-        if record.starts_with(&HEADER_MARKER) {
-            return;
-        }
-        let (packed, mut row, mut bytes) = (Packed::parse(record), Vec::new(), 0);
-        for (reference, is_previous) in packed.iter().flat_map(Packed::event_references) {
-            bytes += u64::from(reference.length);
-            if is_previous {
-                self.replaced_bytes += u64::from(reference.length);
-            }
-            self.references.push(reference);
-        }
-        let event = match packed {
-            None => decode(record),
-            Some(packed) => packed
-                .substitute(&mut row, &[Vec::new(), Vec::new()])
-                .and_then(|()| decode(&row)),
-        };
-        let Some(event) = event else {
-            self.has_invalid_record = true;
-            return;
-        };
-        self.changes_ttl |= event.changes_ttl();
-        bytes += event.payload_bytes() as u64;
-        self.events.push((event.path.as_key().clone(), bytes));
-    }
-
-    /// The index file of the slice `id` in `files`, unless a record was not an event.
-    pub(super) fn encode(
-        mut self,
-        files: &Directory,
-        id: SliceId,
-        slice_hash: SliceHash,
-    ) -> Option<Vec<u8>> {
-        if self.has_invalid_record {
-            return None;
-        }
-        self.events.sort_unstable();
-        let keys = self.events.chunk_by(|a, b| a.0 == b.0).map(|same| {
-            let (changes, bytes) = (same.len() as u64, same.iter().map(|it| it.1).sum());
-            (&*same[0].0, Target::Key { changes, bytes })
-        });
-        self.references.retain(|it| it.index() < id.revision.0);
-        self.references.sort_unstable();
-        let values = self.references.iter();
-        let values = values.map(|it| (it.index().to_be_bytes(), Target::Value(*it)));
-
-        let (mut file, fanout) = (vec![0; HEADER_BYTES], files.disk().limits().index_page_keys);
-        let summary = Summary {
-            slice_hash,
-            changes_ttl: self.changes_ttl,
-            replaced_bytes: self.replaced_bytes,
-            keys: append_tree(&mut file, keys.collect(), fanout),
-            values: append_tree(&mut file, values.collect(), fanout),
-            oldest_value: self.references.first().map(ValueRef::index),
-        };
-        let summary = append(&mut file, &postcard::to_allocvec(&summary).ok()?);
-        postcard::to_slice(&(MAGIC, summary), &mut file[..HEADER_BYTES]).ok()?;
-        Some(file)
-    }
-}
-
-/// Appends the pages for the sorted `entries`, level by level. Returns the root.
-fn append_tree<K: AsRef<[u8]> + Copy>(
-    file: &mut Vec<u8>,
-    mut entries: Vec<(K, Target)>,
-    fanout: usize,
-) -> Pointer {
-    assert!(fanout >= 2, "the levels would not shrink");
-    while entries.len() > fanout {
-        let pages = entries.chunks(fanout);
-        let pages = pages.map(|it| (it[it.len() - 1].0, Target::Page(append_page(file, it))));
-        entries = pages.collect();
-    }
-    append_page(file, &entries)
-}
-
-fn append_page<K: AsRef<[u8]>>(file: &mut Vec<u8>, entries: &[(K, Target)]) -> Pointer {
-    let (mut page, mut previous) = (Vec::new(), &[][..]);
-    for (key, target) in entries {
-        let key = key.as_ref();
-        assert!(previous <= key, "the keys of an index are out of order");
-        let shared = key.iter().zip(previous).take_while(|(a, b)| a == b).count();
-        let entry = (shared, &key[shared..], target);
-        page = postcard::to_extend(&entry, page).expect("plain data encodes");
-        previous = key;
-    }
-    append(file, &page)
-}
-
 /// Decodes the next entry of a page. Its key replaces `key`, which is that of the entry before.
 fn take_entry(rest: &mut &[u8], key: &mut Vec<u8>) -> Option<Target> {
     let (shared, suffix, target): (usize, &[u8], Target);
@@ -210,34 +110,6 @@ fn take_entry(rest: &mut &[u8], key: &mut Vec<u8>) -> Option<Target> {
     key.truncate(shared);
     key.extend_from_slice(suffix);
     Some(target)
-}
-
-fn append(file: &mut Vec<u8>, bytes: &[u8]) -> Pointer {
-    let offset = file.len() as u64;
-    file.extend_from_slice(bytes);
-    Pointer {
-        offset,
-        length: bytes.len(),
-        hash: xxh3_64(bytes),
-    }
-}
-
-pub(crate) fn encode(files: &Directory, id: SliceId, records: &SliceRecords) -> Option<Vec<u8>> {
-    let mut builder = Builder::default();
-    records.iter().for_each(|record| builder.add(record));
-    builder.encode(files, id, records.hash())
-}
-
-/// Writes the index of a slice if that is possible, and returns the disk space that it has taken.
-pub(crate) fn write(files: &Directory, id: SliceId, index: &[u8]) -> u64 {
-    let (disk, path) = (files.disk(), files.path().join(file_name(id)));
-    let file = disk.open(&path, Mode::Truncate);
-    if let Err(error) = file.and_then(|mut file| file.append(index)) {
-        debug!(slice = %id, %error, "cannot write the index of a history slice");
-        let _ = disk.remove_file(&path);
-        return 0;
-    }
-    index.len() as u64
 }
 
 pub(crate) fn file_bytes(files: &Directory, id: SliceId) -> u64 {
@@ -363,24 +235,19 @@ impl SliceFiles {
         })
     }
 
-    /// Returns the index for the `records` of a slice, and writes it unless its file is intact.
-    pub(crate) fn repair_index(&self, id: SliceId, records: &SliceRecords) -> Option<Vec<u8>> {
-        let files = &self.directory;
-        let (index, path) = (
-            encode(files, id, records)?,
-            files.path().join(file_name(id)),
-        );
-        let _guard = lock(&self.index_writes);
-        let stored = files.disk().read(&path);
+    /// Writes `index`, that of the slice `id`, unless its file is intact.
+    pub(crate) fn repair_index(&self, id: SliceId, index: &Built) {
+        let (files, _guard) = (&self.directory, lock(&self.index_writes));
+        let path = files.path().join(file_name(id));
+        let stored = files.disk().open(&path, Mode::Read);
         let is_wanted = !self.is_low_on_space.load(Ordering::Relaxed)
             && files.len(&slice::file_name(id)).is_ok();
-        if is_wanted && !stored.as_ref().is_ok_and(|it| *it == index) {
+        if is_wanted && index.is_valid() && !stored.as_ref().is_ok_and(|it| index.is_in(&**it)) {
             if !stored.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
                 warn!(?path, "rebuilding a corrupt or outdated index of history");
             }
-            write(files, id, &index);
+            index.write(files, id);
         }
-        Some(index)
     }
 
     /// Runs `read` on the index of a slice. If that fails, asks the scrub to rebuild it.
@@ -406,7 +273,9 @@ impl SliceFiles {
         if let Some(found) = read(&mut reader) {
             return Ok(found);
         }
-        reader.rebuilt = self.repair_index(id, &read_records(&self.directory, id)?);
+        let index = Built::read(&self.directory, id, |_| {})?;
+        self.repair_index(id, &index);
+        reader.rebuilt = index.to_vec();
         read(&mut reader).ok_or_else(|| WalError::Damaged {
             file: slice::file_name(id),
             offset: 0,

@@ -9,45 +9,39 @@
 //! it is corrupt or was evicted.
 
 mod cache;
+mod file;
 pub(crate) mod index;
 mod key_scan;
 mod reader;
+mod unpack;
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use cache::Cache;
+use file::PackedHeader;
+pub(crate) use file::{OpenSlice, add_references, visit_records};
 pub use key_scan::KeyScan;
-use postcard::experimental::serialized_size;
 use quorate_core::replica::MemoryPlan;
 use quorate_core::store::{
-    ClosedSlice, Event, Outline, Row, RowKey, RowKind, SliceId, SliceInfo, SliceSum,
+    ClosedSlice, NodeState, Outline, Record, RowKind, SliceId, SliceInfo, SliceSum,
 };
-use quorate_core::wal::slice::SliceRecords;
 use quorate_core::wal::{FileError, Files, WalError, slice};
 #[cfg(test)]
 pub(crate) use reader::read_for;
 pub use reader::{read, serve};
-use serde::{Deserialize, Serialize};
 use tracing::{error, warn};
+pub(crate) use unpack::adopt;
 
-use crate::disk::{File, Mode, read_all, read_range, unless_missing};
-use crate::error::{StartError, is_unreadable};
+use crate::disk::{Mode, unless_missing};
+use crate::error::StartError;
 use crate::files::Directory;
 use crate::layout::{INCOMING, wal_error};
 use crate::sync::lock;
-use crate::values::packed::Packed;
-use crate::values::{Reader, ValueRef, Values, Writer};
-
-/// Starts the first record of a packed slice. No event starts like this, packed or not.
-const HEADER_MARKER: [u8; 2] = [0x81, 0];
-/// That record ends within this many bytes of the file.
-const HEADER_END_MAX: u64 = 256;
+use crate::values::{ValueRef, Values, Writer};
 
 /// The survey reads a limited number of bytes. A slice counts as at least this many against that
 /// limit, since opening it has a cost too.
@@ -55,34 +49,6 @@ const SURVEYED_BYTES_MIN: u64 = 128 << 10;
 
 /// The cached pages of indexes may take the memory of the cached outlines, divided by this.
 const INDEX_CACHE_DIVISOR: usize = 8;
-
-/// Describes a packed slice, which could otherwise be checked only by reading all its values.
-#[derive(Debug, Serialize, Deserialize)]
-struct PackedHeader {
-    /// The length of the unpacked file.
-    file_bytes: u64,
-    info: SliceInfo,
-}
-
-impl PackedHeader {
-    fn parse(record: &[u8]) -> Option<Self> {
-        postcard::from_bytes(record.strip_prefix(&HEADER_MARKER)?).ok()
-    }
-
-    fn encode(closed: &ClosedSlice, value_bytes_min: usize) -> Option<Vec<u8>> {
-        let events = closed.events.iter();
-        let nodes = (events.clone()).flat_map(|it| [Some(&it.node), it.previous.as_ref()]);
-        let mut values = nodes.filter_map(|node| node?.value.as_ref());
-        // Return `None` unless some value is large.
-        values.find(|value| value.len() >= value_bytes_min)?;
-        let lengths = events.map(|event| serialized_size(&**event).expect("plain data encodes"));
-        let header = Self {
-            file_bytes: slice::file_bytes(lengths),
-            info: (*closed.info).clone(),
-        };
-        postcard::to_extend(&header, HEADER_MARKER.to_vec()).ok()
-    }
-}
 
 /// The slices of a running member, for reading on any thread.
 #[derive(Debug)]
@@ -127,7 +93,7 @@ impl SliceFiles {
                 omitted == 0 || omitted == outline.rows.len(),
                 "locators are misplaced"
             );
-            outline.rows.iter().map(|row| row.payload_bytes()).sum()
+            outline.rows.iter().map(Record::payload_bytes).sum()
         });
     }
 
@@ -173,13 +139,15 @@ impl SliceFiles {
     /// Reads a slice from `history/` or else from `incoming/`, where a received snapshot's slices
     /// wait: the replica uses the snapshot while they are still being moved. It then tries
     /// `history/` again, in case the slice moved between the first two tries.
-    fn read_records(&self, id: SliceId) -> Result<SliceRecords, WalError> {
-        let in_place = || read_records(&self.directory, id);
+    fn read_from<T>(
+        &self,
+        read: impl Fn(&Directory) -> Result<T, WalError>,
+    ) -> Result<T, WalError> {
         let received = || {
             let path = self.directory.path().with_file_name(INCOMING);
-            read_records(&Directory::new(path, self.directory.disk().clone()), id)
+            read(&Directory::new(path, self.directory.disk().clone()))
         };
-        (in_place().or_else(|_| received())).or_else(|_| in_place())
+        (read(&self.directory).or_else(|_| received())).or_else(|_| read(&self.directory))
     }
 }
 
@@ -198,7 +166,7 @@ pub(crate) fn write_observed(
     files: &Directory,
     closed: &ClosedSlice,
     writer: Option<&mut Writer>,
-    on_event: &mut dyn FnMut(&Event),
+    on_event: &mut dyn FnMut(&Record),
 ) -> Result<u64, WalError> {
     assert_eq!(
         closed.events.len() as u64,
@@ -207,15 +175,15 @@ pub(crate) fn write_observed(
     );
     let bytes_min = files.disk().limits().value_bytes_min;
     // The slice is packed if there is a writer and a large value. The header is then record 0.
-    let mut header = (writer.as_ref()).and_then(|_| PackedHeader::encode(closed, bytes_min));
+    let mut header = (writer.as_ref()).and_then(|_| packed_header(closed, bytes_min));
     let mut writer = writer.filter(|_| header.is_some());
     let (header_records, mut bytes) = (usize::from(header.is_some()), 0);
-    let (mut index, mut hash) = (index::Builder::default(), None);
+    let (mut index, mut hash) = (index::Builder::new(files, closed.info.id), None);
     let records = (0..header_records + closed.events.len()).map(|position| {
         let record = header.take().unwrap_or_else(|| {
             let event = &closed.events[position - header_records];
             on_event(event);
-            let row = Row::Event(Arc::clone(event)).encode();
+            let row = event.encode();
             match &mut writer {
                 Some(writer) => writer.pack(RowKind::Event, row),
                 None => row,
@@ -228,13 +196,25 @@ pub(crate) fn write_observed(
     let (id, name) = (closed.info.id, slice::file_name(closed.info.id));
     let pieces = slice::encode(id, records).inspect(|it| hash = it.last_chunk().copied());
     match files.replace(&name, pieces) {
-        Ok(()) => {
-            let index = hash.and_then(|hash| index.encode(files, id, hash));
-            Ok(bytes + index.map_or(0, |it| index::write(files, id, &it)))
-        }
+        Ok(()) => Ok(bytes + hash.map_or(0, |hash| index.finish(hash).write(files, id))),
         Err(FileError::Full) => Err(WalError::Full),
         Err(error) => Err(file_error(&name, error)),
     }
+}
+
+/// The first record of `closed` as a packed slice, unless it has no large value.
+fn packed_header(closed: &ClosedSlice, value_bytes_min: usize) -> Option<Vec<u8>> {
+    let is_large =
+        |node: &NodeState| node.value.as_ref().map(|it| it.len()) >= Some(value_bytes_min);
+    let candidates = closed.events.iter();
+    let candidates = candidates.filter(|it| it.payload_bytes() >= value_bytes_min);
+    (candidates.map(Record::event))
+        .find(|it| it.previous.iter().chain([&it.node]).any(is_large))?;
+    let header = PackedHeader {
+        file_bytes: slice::file_bytes(closed.events.iter().map(Record::encoded_bytes)),
+        info: (*closed.info).clone(),
+    };
+    Some(header.encode())
 }
 
 /// Removes the slices that are not in `kept`: those trimmed from history or never listed by a
@@ -286,25 +266,36 @@ enum Surveyed {
     /// An older slice that startup skips. It is verified when it is read, by a request or by the
     /// background scrubber.
     Unread,
-    /// The sum over an unpacked slice's events; `None` if a record is not an event.
-    Unpacked(Option<SliceSum>),
+    /// The sum over an unpacked slice's events.
+    Unpacked(SliceSum),
     /// The description in a packed slice's header, and the values that it refers to.
     Packed(SliceInfo, Vec<ValueRef>),
 }
 
 impl Surveyed {
-    fn of(records: &SliceRecords) -> Self {
-        match records.iter().next().and_then(PackedHeader::parse) {
-            Some(header) => Self::Packed(header.info, references_in(records)),
-            None => Self::Unpacked(SliceSum::of(records.iter())),
-        }
+    fn read(files: &Directory, id: SliceId) -> Result<Self, WalError> {
+        let mut found = Self::Unread;
+        visit_records(files, id, |record| match &mut found {
+            Self::Unread => {
+                found = match PackedHeader::parse(record) {
+                    Some(header) => Self::Packed(header.info, Vec::new()),
+                    None => Self::Unpacked(SliceSum::of([record])),
+                }
+            }
+            Self::Unpacked(sum) => sum.add(record),
+            Self::Packed(_, references) => add_references(references, record),
+        })?;
+        Ok(match found {
+            Self::Unread => Self::Unpacked(SliceSum::default()),
+            Self::Unpacked(_) | Self::Packed(..) => found,
+        })
     }
 
     /// Whether the file agrees with the checkpoint's `info`, and none of its values is missing.
     fn matches(&self, info: &SliceInfo, values: &Values) -> bool {
         match self {
             Self::Unread => true,
-            Self::Unpacked(sum) => sum.is_some_and(|sum| info.adds_up_to(&sum)),
+            Self::Unpacked(sum) => info.adds_up_to(sum),
             Self::Packed(found, references) => {
                 found == info
                     && !references
@@ -335,7 +326,7 @@ pub fn survey(files: &Directory) -> Result<Survey, StartError> {
         bytes += slice
             .map_or(0, |it| it.unpacked_bytes)
             .max(SURVEYED_BYTES_MIN);
-        (id, read_records(files, id).map(|it| Surveyed::of(&it)))
+        (id, Surveyed::read(files, id))
     });
     Ok(Survey(survey.collect()))
 }
@@ -376,133 +367,13 @@ pub fn verify<'a>(
     Ok(lost)
 }
 
-/// Reads and verifies the file of a slice. An unreadable sector counts as corruption.
-pub(crate) fn read_records(files: &Directory, id: SliceId) -> Result<SliceRecords, WalError> {
-    let file = slice::file_name(id);
-    match files.disk().read(&files.path().join(&file)) {
-        Ok(bytes) => slice::parse(id, bytes),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(WalError::Missing { file }),
-        Err(error) if is_unreadable(&error) => Err(WalError::Damaged {
-            file,
-            offset: 0,
-            what: "the file cannot be read",
-        }),
-        Err(error) => Err(file_error(&file, FileError::Other(error.to_string()))),
-    }
-}
-
 /// Opens the file of a slice, unless it is missing or marked `.lost`, in which case it may be
 /// corrupt.
 pub(crate) fn open(files: &Directory, id: SliceId) -> io::Result<Option<OpenSlice>> {
-    let path = files.path().join(slice::file_name(id));
-    let file = unless_missing(files.disk().open(&path, Mode::Read))?;
-    let Some(file) = file.filter(|_| !is_marked(files, id)) else {
+    if is_marked(files, id) {
         return Ok(None);
-    };
-    let length = file.length()?;
-    let start = read_range(&*file, 0..length.min(HEADER_END_MAX))?;
-    let header = slice::first_record(id, &start).and_then(PackedHeader::parse);
-    Ok(Some(OpenSlice {
-        id,
-        file,
-        file_bytes: length,
-        is_packed: header.is_some(),
-        unpacked_bytes: header.map_or(length, |header| header.file_bytes),
-    }))
-}
-
-/// The open file of a slice, which stays readable if a checkpoint removes it.
-#[derive(Debug)]
-pub(crate) struct OpenSlice {
-    id: SliceId,
-    pub(crate) file: Box<dyn File>,
-    pub(crate) file_bytes: u64,
-    pub(crate) is_packed: bool,
-    pub(crate) unpacked_bytes: u64,
-}
-
-impl OpenSlice {
-    /// The values that the slice refers to. A corrupt slice has none.
-    pub(crate) fn references(&self) -> io::Result<Vec<ValueRef>> {
-        if !self.is_packed {
-            return Ok(Vec::new());
-        }
-        let records = slice::parse(self.id, read_all(&*self.file)?);
-        Ok(records.as_ref().map(references_in).unwrap_or_default())
     }
-
-    /// The unpacked file in pieces. They end early, before the one with a value that cannot be
-    /// read: a receiver keeps what it has got, and may resume the transfer with another sender.
-    pub(crate) fn unpack(
-        &self,
-        values: Arc<Values>,
-    ) -> Result<impl Iterator<Item = Vec<u8>> + use<>, String> {
-        let id = self.id;
-        let bytes = read_all(&*self.file).map_err(|error| error.to_string())?;
-        let records = slice::parse(id, bytes).map_err(|error| error.to_string())?;
-        let records = Vec::from_iter(records.iter().skip(1).map(<[u8]>::to_vec));
-        let is_intact = Rc::new(Cell::new(true));
-        let has_read_all = Rc::clone(&is_intact);
-        // The deletion of many large values is a single slice, so they are read one at a time.
-        let events = records.into_iter().map(move |record| {
-            let Some(packed) = Packed::parse(&record) else {
-                return record;
-            };
-            let (mut reader, mut row) = (Reader::new(&values), Vec::new());
-            let unpacked = packed.unpack(&mut row, |reference, row| {
-                row.extend_from_slice(reader.read(reference)?);
-                Ok(())
-            });
-            if let Err(error) = unpacked {
-                warn!(slice = %id, %error, "cannot read history slice");
-                has_read_all.set(false);
-            }
-            row
-        });
-        Ok(slice::encode(id, events).take_while(move |_| is_intact.get()))
-    }
-}
-
-/// Reuses a local slice for an incoming snapshot, so that the sender need not transfer it. Returns
-/// its sum, for the snapshot's verification, or `None` if it is unreadable.
-///
-/// A packed slice refers to value files that are deleted with the current tables. So its values are
-/// added to `writer`, and the slice is copied into the directory `to`.
-pub(crate) fn adopt(
-    files: &SliceFiles,
-    id: SliceId,
-    writer: &mut Writer,
-    to: &Directory,
-) -> Result<Option<SliceSum>, FileError> {
-    let Ok(records) = read_records(&files.directory, id) else {
-        return Ok(None);
-    };
-    if records
-        .iter()
-        .next()
-        .and_then(PackedHeader::parse)
-        .is_none()
-    {
-        return Ok(SliceSum::of(records.iter()));
-    }
-    let values = files.values.load_full();
-    let (mut reader, mut is_intact) = (Reader::new(&values), true);
-    // Skip the header. The sum is over the unpacked events, as the sender has computed it.
-    let sum = SliceSum::of_owned(records.iter().skip(1).map(|record| {
-        let (Some(packed), mut row) = (Packed::parse(record), Vec::new()) else {
-            return record.to_vec();
-        };
-        let unpacked = packed.unpack(&mut row, |reference, row| {
-            let value = reader.read(reference)?;
-            writer.add(*reference, value);
-            row.extend_from_slice(value);
-            Ok(())
-        });
-        is_intact &= unpacked.is_ok();
-        row
-    }));
-    to.replace(&slice::file_name(id), slice::encode(id, records.iter()))?;
-    Ok(sum.filter(|_| is_intact))
+    unless_missing(OpenSlice::new(files, id))
 }
 
 /// Reads a slice in full. Returns the values that it refers to, or `None` if it is corrupt.
@@ -510,28 +381,14 @@ pub(crate) fn verified_references(
     files: &Directory,
     id: SliceId,
 ) -> Result<Option<Vec<ValueRef>>, WalError> {
-    match read_records(files, id) {
-        Ok(records) => Ok(Some(references_in(&records))),
+    let mut references = Vec::new();
+    match visit_records(files, id, |it| add_references(&mut references, it)) {
+        Ok(_) => Ok(Some(references)),
         // It was trimmed or evicted.
         Err(WalError::Missing { .. }) => Ok(Some(Vec::new())),
         Err(WalError::Damaged { .. }) => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-pub(crate) fn references_in(records: &SliceRecords) -> Vec<ValueRef> {
-    let mut references = Vec::new();
-    for packed in records.iter().filter_map(Packed::parse) {
-        references.extend(packed.references());
-    }
-    references
-}
-
-fn decode(record: &[u8]) -> Option<Arc<Event>> {
-    let Row::Event(event) = Row::decode(&RowKey::Event(SliceId::ZERO), record)? else {
-        return None;
-    };
-    Some(event)
 }
 
 fn file_error(file: &str, error: FileError) -> WalError {

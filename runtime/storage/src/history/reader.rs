@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{
-    Event, HistoryLost, HistoryRequest, HistoryResponse, Outline, SliceEvents, SliceId,
+    Event, HistoryLost, HistoryRequest, HistoryResponse, Outline, Record, SliceEvents, SliceId,
     SliceReader, Value,
 };
 use quorate_core::wal::{Files as _, slice};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{HEADER_MARKER, SliceFiles, decode, is_marked};
+use super::file::{HEADER_MARKER, visit_records};
+use super::{SliceFiles, is_marked};
+use crate::files::Directory;
 use crate::values::ValueRef;
 use crate::values::packed::Packed;
 
@@ -57,10 +59,10 @@ pub(crate) fn read_for(
     if !files.may_change(id, keys) {
         return Ok([].into());
     }
-    let is_watched = |event: &Event| {
+    let is_watched = |event: &Record| {
         [keys, previous].map(|keys| {
-            let begun = &keys[..keys.partition_point(|it| *it.key <= event.path[..])];
-            begun.last().is_some_and(|it| it.contains(&event.path))
+            let begun = &keys[..keys.partition_point(|it| *it.key <= *event.path())];
+            begun.last().is_some_and(|it| it.contains(event.path()))
         })
     };
     with_values(files.cached_outline(id)?, &is_watched, |locators| {
@@ -73,32 +75,31 @@ pub(crate) fn read_for(
 /// `resolve` gets the locators of the selected ones; the others remain.
 fn with_values(
     outline: Outline,
-    is_selected: &dyn Fn(&Event) -> [bool; 2],
+    is_selected: &dyn Fn(&Record) -> [bool; 2],
     resolve: impl FnOnce(&mut [&mut Value]) -> Result<(), String>,
 ) -> Result<SliceEvents, String> {
     if outline.omitted.is_empty() {
         return Ok(outline.rows);
     }
-    let (mut rows, omitted) = (outline.rows.to_vec(), Arc::clone(&outline.omitted));
-    // Unless it is cached, this leaves `rows` as the only owner, so `make_mut` need not copy.
+    let mut rows = outline.rows.to_vec();
+    // A length of zero means that the event has the value itself, not a locator.
+    let wanted = (rows.iter().zip(&*outline.omitted).enumerate()).map(|(at, (row, lengths))| {
+        let [value, previous] = is_selected(row);
+        (at, [value && lengths[0] > 0, previous && lengths[1] > 0])
+    });
+    let wanted = wanted.filter(|(_, parts)| parts.contains(&true));
+    let mut events = Vec::from_iter(wanted.map(|(at, it)| (at, it, rows[at].event().into_owned())));
     drop(outline);
     let mut locators = Vec::new();
-    for (row, [value_bytes, previous_bytes]) in rows.iter_mut().zip(&*omitted) {
-        // A length of zero means that the event has the value itself, not a locator.
-        let [value, previous] = is_selected(row);
-        let (value, previous) = (value && *value_bytes > 0, previous && *previous_bytes > 0);
-        if value || previous {
-            let event = Arc::make_mut(row);
-            let before = event.previous.as_mut().and_then(|it| it.value.as_mut());
-            if value {
-                locators.extend(event.node.value.as_mut());
-            }
-            if previous {
-                locators.extend(before);
-            }
-        }
+    for (_, [value, previous], event) in &mut events {
+        let before = event.previous.as_mut().and_then(|it| it.value.as_mut());
+        locators.extend(event.node.value.as_mut().filter(|_| *value));
+        locators.extend(before.filter(|_| *previous));
     }
     resolve(&mut locators)?;
+    for (at, _, event) in events {
+        rows[at] = Arc::new(event).into();
+    }
     Ok(rows.into())
 }
 
@@ -169,7 +170,7 @@ impl SliceFiles {
             let slice = same[0].0.slice;
             let events = read(self, slice).map_err(|what| self.lost(slice, &what))?;
             for (locator, value) in same {
-                let event = events.get(locator.position).ok_or(HistoryLost)?;
+                let event = events.get(locator.position).ok_or(HistoryLost)?.event();
                 let node = match locator.is_previous {
                     true => event.previous.as_ref(),
                     false => Some(&event.node),
@@ -199,31 +200,20 @@ impl SliceFiles {
     }
 
     fn try_read_outline(&self, slice: SliceId) -> Result<Outline, String> {
-        let records = self.read_records(slice).map_err(|it| it.to_string())?;
-        let (mut rows, mut omitted, mut row) = (Vec::new(), Vec::new(), Vec::new());
-        let events = records.iter().filter(|it| !it.starts_with(&HEADER_MARKER));
-        for (position, record) in events.enumerate() {
-            let mut lengths = [0; 2];
-            let event = match Packed::parse(record) {
-                None => decode(record),
-                Some(packed) => {
-                    let locators = packed.event_references().map(|(reference, is_previous)| {
-                        lengths[usize::from(is_previous)] = reference.length;
-                        let locator = Locator {
-                            reference,
-                            slice,
-                            position,
-                            is_previous,
-                        };
-                        postcard::to_allocvec(&locator).expect("plain data encodes")
-                    });
-                    let substituted = packed.substitute(&mut row, &Vec::from_iter(locators));
-                    substituted.and_then(|()| decode(&row))
+        let read = |directory: &Directory| {
+            let (mut rows, mut omitted, mut is_valid) = (Vec::new(), Vec::new(), true);
+            visit_records(directory, slice, |record| {
+                if !record.starts_with(&HEADER_MARKER) {
+                    let (event, lengths) = with_locators(record, slice, rows.len());
+                    is_valid &= event.is_some();
+                    rows.extend(event.map(|event| Record::from(Arc::new(event))));
+                    omitted.push(lengths);
                 }
-            };
-            rows.push(event.ok_or("it contains an invalid event record")?);
-            omitted.push(lengths);
-        }
+            })?;
+            Ok(is_valid.then_some((rows, omitted)))
+        };
+        let found = self.read_from(read).map_err(|it| it.to_string())?;
+        let (rows, mut omitted) = found.ok_or("it contains an invalid event record")?;
         if omitted.iter().all(|lengths| *lengths == [0; 2]) {
             omitted.clear();
         }
@@ -263,6 +253,29 @@ impl SliceFiles {
         }
         HistoryLost
     }
+}
+
+/// Decodes the record at `position` in `slice`. Also returns the lengths of the omitted values.
+fn with_locators(record: &[u8], slice: SliceId, position: usize) -> (Option<Event>, [u32; 2]) {
+    let (Some(packed), mut lengths) = (Packed::parse(record), [0; 2]) else {
+        return (Record::decode_event(record), [0; 2]);
+    };
+    let locators = packed.event_references().map(|(reference, is_previous)| {
+        lengths[usize::from(is_previous)] = reference.length;
+        let locator = Locator {
+            reference,
+            slice,
+            position,
+            is_previous,
+        };
+        postcard::to_allocvec(&locator).expect("plain data encodes")
+    });
+    let mut row = Vec::new();
+    let substituted = packed.substitute(&mut row, &Vec::from_iter(locators));
+    (
+        substituted.and_then(|()| Record::decode_event(&row)),
+        lengths,
+    )
 }
 
 fn decode_locators(locators: &[&mut Value]) -> Option<Vec<Locator>> {

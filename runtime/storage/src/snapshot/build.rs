@@ -163,12 +163,12 @@ impl<'a> Builder<'a> {
             let sum = if file.bytes.is_none() {
                 None
             } else if self.disk().exists(&path).map_err(disk_error)? {
-                let records = history::read_records(&self.incoming, file.id).ok();
-                let encode = |records| index::encode(&self.incoming, file.id, records);
-                if let Some(encoded) = records.as_ref().and_then(encode) {
-                    index::write(&self.incoming, file.id, &encoded);
-                }
-                records.and_then(|it| SliceSum::of(it.iter()))
+                let mut sum = SliceSum::default();
+                let index = index::Built::read(&self.incoming, file.id, |it| sum.add(it));
+                index.ok().map(|index| {
+                    index.write(&self.incoming, file.id);
+                    sum
+                })
             } else {
                 let sum = history::adopt(local, file.id, &mut writer, &self.incoming);
                 // This member may have evicted or trimmed the slice since it offered to reuse it.
@@ -182,11 +182,11 @@ impl<'a> Builder<'a> {
             if file.bytes.is_none() {
                 history::evict(&self.incoming, file.id).map_err(disk_error)?;
             } else if let Some(sum) = sum {
-                sums.insert(file.id, sum);
+                sums.insert(file.id, sum.finish());
             }
         }
         writer.finish().map_err(disk_error)?;
-        let verified = header.verify(&store, |id| sums.get(&id).copied());
+        let verified = header.verify(&store, |id| sums.get(&id).cloned());
         verified.map_err(corruption_error)?;
         let slices = Vec::from_iter(store.slices().cloned());
         // Tell the store which of its slices are absent, so that it does not offer that history.

@@ -196,7 +196,7 @@ fn events_match_the_model(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     // Events older than the retained history were applied and evicted in the same step.
     let first = before.next().max(store.oldest());
     for index in first.0..=v2_index.0 {
-        let event = store.event(V2Index(index)).map(Event::to_v2);
+        let event = store.event(V2Index(index));
         let (ledger, model) = (&checks.ledger, &checks.model);
         checks
             .events
@@ -210,7 +210,11 @@ fn events_match_the_model(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
             check_subtree_removed(node_index, &event.path, survivor)?;
         }
     }
-    Events::check_no_later_event(node_index, v2_index.0, store.event(v2_index.next()))
+    Events::check_no_later_event(
+        node_index,
+        v2_index.0,
+        store.event(v2_index.next()).as_ref(),
+    )
 }
 
 #[cfg(test)]

@@ -93,11 +93,8 @@ impl Checks {
             format!("n{node_index} takes a checkpoint while installing a snapshot")
         })?;
         for event in changes.closed.iter().flat_map(|it| it.events.iter()) {
-            let last = self
-                .sliced_keys
-                .entry(event.path.as_key().clone())
-                .or_default();
-            *last = event.id.revision.max(*last);
+            let last = self.sliced_keys.entry(event.key()).or_default();
+            *last = event.id().revision.max(*last);
         }
         let mut closed = changes.closed.iter();
         closed.try_for_each(|closed| maintenance::check_closed_slice(node_index, closed))

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorate_core::replica::Impairment;
-use quorate_core::store::{ClosedSlice, Row, RowKey};
+use quorate_core::store::{ClosedSlice, RowKey};
 use quorate_core::{Config, HardState, Index, Write};
 
 use crate::check::consistency::state::Origin;
@@ -162,13 +162,12 @@ pub(crate) fn check_closed_slice(node_index: usize, closed: &ClosedSlice) -> Ver
 
 fn has_correct_metadata(closed: &ClosedSlice) -> bool {
     let (info, events) = (&closed.info, &closed.events);
-    let bytes = events.iter().map(|event| {
-        let row = Row::Event(event.clone()).encode();
-        (RowKey::Event(event.id).encode().len() + row.len()) as u64
-    });
+    let bytes = events
+        .iter()
+        .map(|event| (RowKey::Event(event.id()).encode().len() + event.encode().len()) as u64);
     info.describes(events)
         && info.bytes == bytes.sum::<u64>()
-        && events.last().is_some_and(|last| last.at == info.at)
+        && events.last().is_some_and(|last| last.event().at == info.at)
 }
 
 fn track_applied_entries(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {

@@ -8,7 +8,7 @@
 use alloc_metrics::{MetricAlloc, thread_metrics};
 use mimalloc::MiMalloc;
 use quorate_core::replica::{Input, MemoryLimit, Output};
-use quorate_core::store::v3::{KeyRange, Request, Watch};
+use quorate_core::store::v3::{Delete, KeyRange, Op, Request, Watch};
 use quorate_core::store::{Operation, Refusal, Scope, Settings, Value};
 use quorate_core::{Config, Duration, Policy, RequestError, RequestId, WatchId};
 
@@ -43,20 +43,16 @@ struct Drill {
 }
 
 pub(super) fn run(mut draw: Draw) -> Verdict {
-    let value_bytes = *draw.pick(&[1_000, 2_000, 4_000]);
-    fill_and_empty(draw, value_bytes)
-}
-
-/// The drill with so many keys that their deletion takes more memory than they did.
-pub(super) fn run_with_small_values(draw: Draw) -> Verdict {
-    fill_and_empty(draw, 32)
-}
-
-fn fill_and_empty(mut draw: Draw, value_bytes: usize) -> Verdict {
+    let value_bytes = *draw.pick(&[0, 32, 32, 300, 1_000, 2_000, 4_000]);
+    let name_bytes = *draw.pick(&[0, 0, 0, 300]);
+    let lease = *draw.pick(&[0, LEASE]);
     let mut drill = Drill::start(&mut draw)?;
     let put = |number: u64| {
-        let (key, value) = (format!("/dir/{number}"), vec![b'x'; value_bytes]);
-        Request::Kv(make::v3_put(key.as_str().into(), Value::new(&value), LEASE))
+        let (key, value) = (
+            format!("/dir/{number:-<name_bytes$}"),
+            vec![b'x'; value_bytes],
+        );
+        Request::Kv(make::v3_put(key.as_str().into(), Value::new(&value), lease))
     };
     let mut count = 0;
     drill.call(Request::Grant {
@@ -75,7 +71,12 @@ fn fill_and_empty(mut draw: Draw, value_bytes: usize) -> Verdict {
     for _ in 0..count * draw.between(0, 4) {
         drill.call(put(draw.below(count)))?;
     }
-    match draw.below(3) {
+    let with_previous = Delete {
+        keys: KeyRange::all(),
+        prev_kv: true,
+    };
+    match draw.below(4) {
+        3 => drill.call(Request::Kv(Op::Delete(with_previous)))?,
         0 => drill.call(Request::Kv(make::v3_delete(KeyRange::all())))?,
         1 => drill.call(Request::Revoke(LEASE))?,
         _ => drill.propose(make::delete(make::path("/dir"), Scope::Tree))?,
@@ -98,7 +99,7 @@ impl Drill {
             log_bytes_max: full.log_bytes_max / SCALE,
             ..full
         };
-        let mut memory = MemoryLimit::new(TOTAL_BYTES as u64, 0);
+        let mut memory = MemoryLimit::new(TOTAL_BYTES as u64, 0).holding(QUOTA_BYTES as u64, None);
         memory.reserved_bytes = (CLIENT_BYTES + PROCESS_BYTES) as u64;
         memory.full_room_bytes /= SCALE as u64;
         (policy.memory, policy.quota_bytes) = (Some(memory), Some(QUOTA_BYTES as u64));

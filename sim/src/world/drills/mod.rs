@@ -12,7 +12,6 @@ mod overload;
 mod requests;
 
 use crate::check::Verdict;
-use crate::options::Profile;
 use crate::rng::{Draw, Purpose, Seed};
 
 const STREAM: u64 = 1 << 52;
@@ -30,10 +29,7 @@ const DRILLS: [(Drill, u64, u64); 6] = [
     (memory::run, 15, 8),
 ];
 
-pub(super) fn run(seed: Seed, profile: Profile) -> Verdict {
-    if profile == Profile::SmallKeys {
-        memory::run_with_small_values(seed.draw(Purpose::Options, STREAM, 0))?;
-    }
+pub(super) fn run(seed: Seed) -> Verdict {
     for (drill, stream, seeds_per_run) in DRILLS {
         let mut draw = seed.draw(Purpose::Options, STREAM, stream);
         if draw.one_in(seeds_per_run) {

@@ -329,7 +329,11 @@ impl Storages {
             needed.extend(values_of_stored_slice(&copy.volume, info.id));
             needed.extend(hits.slices.get(&info.id).into_iter().flatten());
             let events = history::read(&copy.shared.history, info.id).unwrap_or_default();
-            needed.extend(events.iter().flat_map(|event| nodes_written_at(event)));
+            needed.extend(
+                events
+                    .iter()
+                    .flat_map(|event| nodes_written_at(&event.event())),
+            );
         }
         let storage = &mut self[node_index];
         storage.running_mut().purge = Some(PurgeStart {

@@ -113,9 +113,8 @@ pub(super) fn values_of_stored_slice(volume: &SimFileSystem, id: SliceId) -> Vec
 }
 
 fn values_of_slice(id: SliceId, file: &[u8]) -> Vec<u64> {
-    let records = slice::parse(id, file.to_vec());
-    let records = records.iter().flat_map(|it| it.iter());
-    records.flat_map(values_of_row).collect()
+    let records = slice::parse(id, file).unwrap_or_default();
+    records.iter().flat_map(|it| values_of_row(it)).collect()
 }
 
 /// The v2 indexes of the values that a stored row refers to, if it is packed.

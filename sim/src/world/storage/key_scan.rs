@@ -24,13 +24,13 @@ pub(super) fn check_key_scan(node_index: usize, store: &Store, files: &SliceFile
     for (key, row) in store.encode() {
         if let Some(Row::Event(event)) = RowKey::decode(&key).and_then(|it| Row::decode(&it, &row))
         {
-            events.push(event);
+            events.push(event.into());
         }
     }
     for prefix in ["", "/a", "/foo/"].map(str::as_bytes) {
         let mut expected = BTreeMap::<Vec<u8>, (u64, u64)>::new();
-        for event in events.iter().filter(|it| it.path.starts_with(prefix)) {
-            let (changes, bytes) = expected.entry(event.path.to_vec()).or_default();
+        for event in events.iter().filter(|it| it.path().starts_with(prefix)) {
+            let (changes, bytes) = expected.entry(event.path().to_vec()).or_default();
             *changes += 1;
             *bytes += event.payload_bytes() as u64;
         }

@@ -37,7 +37,7 @@ impl Receiving {
             let allocated = files.allocate(&name, bytes.len() as u64);
             (allocated.and(files.write_at(&name, 0, &bytes))).expect("memory has space");
         }
-        let sum_of = |id| SliceSum::of(slice::read(&files, id).ok()?.iter());
+        let sum_of = |id| slice::read(&files, id).ok().map(SliceSum::of);
         check_verification(node_index, &header, store, sum_of)
     }
 }

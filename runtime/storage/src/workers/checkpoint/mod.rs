@@ -414,7 +414,8 @@ impl Checkpointer {
             .map_or(usize::MAX, |_| values.disk().limits().value_bytes_min);
         let mut progress = Progress::new(&shared, changes, rows, bytes_min);
         if let Some(writer) = &mut writer {
-            let replaced = progress::events(changes).filter_map(|it| it.previous.as_ref());
+            let replaced =
+                progress::events(changes).filter_map(|it| it.shared()?.previous.as_ref());
             writer.retain_all(replaced, || progress.on_step());
         }
         for closed in &changes.closed {
@@ -435,7 +436,7 @@ impl Checkpointer {
             // Write the values of the open slice's events before those of the other rows. They are
             // in the order of their v2 indexes, which lets one entry of the in-memory index cover
             // many of them.
-            if let Some(writer) = &mut writer {
+            if let Some((writer, event)) = writer.as_mut().zip(event.shared()) {
                 writer.add_value_of(&event.node);
             }
             progress.on_event(event);

@@ -3,7 +3,7 @@
 //! A *unit* of work takes a microsecond or two.
 
 use quorate_core::replica::Input;
-use quorate_core::store::{Changes, Event};
+use quorate_core::store::{Changes, Record};
 
 use crate::shared::Shared;
 
@@ -31,7 +31,9 @@ impl<'a> Progress<'a> {
         bytes_min: usize,
     ) -> Self {
         let units = events(changes).map(|event| {
-            let previous = event.previous.as_ref().and_then(|it| it.value.as_ref());
+            let previous = event
+                .shared()
+                .and_then(|it| it.previous.as_ref()?.value.as_ref());
             units(event) + 2 * u64::from(previous.is_some_and(|it| it.len() >= bytes_min))
         });
         let mut progress = Self {
@@ -49,7 +51,7 @@ impl<'a> Progress<'a> {
         self.add(1);
     }
 
-    pub(super) fn on_event(&mut self, event: &Event) {
+    pub(super) fn on_event(&mut self, event: &Record) {
         self.add(units(event));
     }
 
@@ -69,11 +71,12 @@ impl<'a> Progress<'a> {
 }
 
 /// All events that a checkpoint writes.
-pub(super) fn events(changes: &Changes) -> impl Iterator<Item = &Event> {
+pub(super) fn events(changes: &Changes) -> impl Iterator<Item = &Record> {
     let closed = changes.closed.iter().flat_map(|it| it.events.iter());
-    closed.chain(&changes.history).map(|it| &**it)
+    closed.chain(&changes.history)
 }
 
-fn units(event: &Event) -> u64 {
-    2 + (event.node.value.as_ref().map_or(0, |it| it.len()) / UNIT_BYTES) as u64
+fn units(event: &Record) -> u64 {
+    let value = event.shared().and_then(|it| it.node.value.as_ref());
+    2 + (value.map_or(0, |it| it.len()) / UNIT_BYTES) as u64
 }

@@ -76,17 +76,20 @@ pub(super) fn verify_slice(shared: &Shared, values: &Values, id: SliceId) -> u64
     for name in [slice::file_name(id), index::file_name(id)] {
         files.disk().evict_from_cache(&files.path().join(name));
     }
-    match history::read_records(files, id) {
-        Ok(records) => {
-            let references = history::references_in(&records);
+    let (mut references, mut bytes) = (Vec::new(), index::file_bytes(files, id));
+    let visit = |record: &[u8]| {
+        history::add_references(&mut references, record);
+        bytes += record.len() as u64;
+    };
+    match index::Built::read(files, id, visit) {
+        Ok(index) => {
             let order = values.disk_order(&references).unwrap_or_default();
             // A value is missing, so ask the next garbage collection to repair history.
             if order.iter().any(|(location, _)| location.is_none()) {
                 values.suspect_history();
             }
-            let bytes: u64 = records.iter().map(|record| record.len() as u64).sum();
-            let index = shared.history.repair_index(id, &records);
-            bytes + index.map_or(0, |it| it.len() as u64) + references.len() as u64 * LOOKUP_BYTES
+            shared.history.repair_index(id, &index);
+            bytes + references.len() as u64 * LOOKUP_BYTES
         }
         Err(error) => {
             if matches!(error, WalError::Damaged { .. }) {
