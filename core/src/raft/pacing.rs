@@ -19,9 +19,12 @@ use crate::raft::{Payload, Raft};
 use crate::time::{Duration, Instant};
 
 /// A write may wait up to this much longer for a checkpoint than for a peer, because writes stop
-/// altogether if they outrun a checkpoint. That leaves two seconds of the server's timeout for
-/// the commit, which is slow when the end of a checkpoint lets many writes pass at once.
-const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(3);
+/// altogether if they outrun a checkpoint. The server's timeout is a second longer still.
+const CHECKPOINT_EXTRA_WAIT: Duration = Duration::from_secs(4);
+
+/// A follower writes at once what its rate allows in this many election timeouts. A leader that is
+/// slow too sends bursts, of writes that can wait no longer.
+const BURST_TIMEOUTS: u32 = 4;
 
 /// The most slots that are remembered. A write without one gets a later slot at each attempt.
 const SLOTS_MAX: usize = 1 << 16;
@@ -201,8 +204,8 @@ impl Raft {
     /// The last entry that a follower may write now, so that those after `due` keep to `rate`.
     pub(super) fn last_paced(&mut self, now: Instant, due: Index, rate: u64) -> Index {
         let (interval, next) = (self.config.heartbeat_interval, self.pacer.next_log_write);
-        // A leader that is slow too sends bursts, of writes that can wait no longer.
-        let wait = (next.since(now)).saturating_sub(2 * self.config.election_timeout);
+        let burst = self.config.election_timeout * BURST_TIMEOUTS;
+        let wait = next.since(now).saturating_sub(burst);
         if !wait.is_zero() {
             self.timers.set(Timer::Pace, now + wait);
             return due;

@@ -41,11 +41,17 @@ pub(super) struct ThrottleTest {
 }
 
 impl Raft {
-    /// Sets the throttle, and returns the previous one.
-    pub(crate) fn set_throttle(&mut self, now: Instant, throttle: Throttle) -> Throttle {
+    /// Sets the throttle, and returns the previous one. Pacing counts toward a handover only
+    /// beside a checkpoint that `is_slow`, which is also when a follower declines to lead.
+    pub(crate) fn set_throttle(
+        &mut self,
+        now: Instant,
+        throttle: Throttle,
+        is_slow: bool,
+    ) -> Throttle {
         let since = self.throttled_since.unwrap_or(now);
         self.throttled_since = (throttle != Throttle::Off).then_some(since);
-        let is_slowed = throttle != Throttle::Off || self.checkpoint_rate.is_some();
+        let is_slowed = throttle != Throttle::Off || self.checkpoint_rate.is_some() && is_slow;
         self.slowed_since = is_slowed.then_some(self.slowed_since.unwrap_or(now));
         core::mem::replace(&mut self.throttle, throttle)
     }
@@ -120,6 +126,12 @@ impl Raft {
                 passing_since,
             });
         }
+    }
+
+    /// The size in bytes of the entries that a leader has accepted, and not applied yet.
+    pub(crate) fn accepted_bytes(&self) -> Option<usize> {
+        let after = self.applied.index.max(self.log.start().index);
+        (self.is_leader()).then(|| self.log.weight(after, self.log.last().index))
     }
 
     /// The size in bytes of the committed entries that this member has yet to apply.

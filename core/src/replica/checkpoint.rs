@@ -2,7 +2,7 @@
 //!
 //! *Disk pressure* means that free space is short even after all history has been deleted.
 
-use super::checkpoint_pace::Progress;
+use super::checkpoint_pace::{Progress, Speed};
 use crate::config::Config;
 use crate::ids::LogId;
 use crate::space::scaled_checkpoint_bytes;
@@ -55,7 +55,9 @@ pub(super) struct Schedule {
     progress: Option<Progress>,
     /// The time that the previous checkpoint took after its last report, unless it was stuck.
     last_tail: Duration,
-    /// Whether the checkpoint paces writes, or is so slow that the next will be due before it ends.
+    /// The speed of the last large checkpoint that was not stuck.
+    speed: Option<Speed>,
+    /// Whether the checkpoint is slow, and paces writes or will end after the next is due.
     pub(super) is_saturated: bool,
     /// The backlog when writes were last paced, unless it has been lower since.
     paced_backlog: usize,
@@ -89,6 +91,7 @@ impl Schedule {
             has_reports: false,
             progress: None,
             last_tail: Duration::ZERO,
+            speed: None,
             is_saturated: false,
             paced_backlog: 0,
         }
@@ -177,12 +180,12 @@ impl Schedule {
 
     /// The bytes per second at which the backlog stays within the [`paced_limit`], if it has passed
     /// `limit` beside a checkpoint that progresses. Call this in every step, since it also times
-    /// the checkpoint.
+    /// the checkpoint. Only a leader has `accepted` bytes, which will join the backlog.
     pub(super) fn write_rate(
         &mut self,
         now: Instant,
         limit: Option<usize>,
-        is_leader: bool,
+        accepted: Option<usize>,
     ) -> Option<u64> {
         self.is_saturated = false;
         self.paced_backlog = self.paced_backlog.min(self.backlog());
@@ -197,25 +200,34 @@ impl Schedule {
             progress.keep_alive(now);
         }
         let limit = limit?;
-        let estimate = progress.estimate(now, self.election_timeout, self.last_tail)?;
+        let timeout = self.election_timeout;
+        let expected = self.speed.zip(self.in_flight.as_ref());
+        let expected = expected.map_or(Duration::ZERO, |(speed, it)| speed.time_for(it.bytes));
+        let estimate = progress.estimate(now, timeout, self.last_tail, expected)?;
         self.is_saturated = estimate.is_slow && estimate.reaches(self.bytes, self.bytes_max());
         let (backlog, backlog_max) = (self.backlog(), paced_limit(limit));
         // Once writes have been paced, the load is known to last while checkpoints stay large. A
         // pause in the pacing would admit a burst, which later writes and followers must make up.
         let is_lasting = self.paced_backlog > limit / 2;
-        if backlog <= limit && !is_lasting {
+        // Many writes in flight could take most of the room before pacing begins. On a fast disk
+        // they do no harm, and pacing would only cost throughput.
+        let is_fast = self.speed.is_some_and(|it| it.is_fast(timeout));
+        let coming = accepted.filter(|_| !is_fast).unwrap_or(0);
+        if backlog + coming <= limit && !is_lasting {
             return None;
         }
-        let room = backlog_max.checked_sub(backlog)?;
-        (self.paced_backlog, self.is_saturated) = (backlog, true);
+        let room = backlog_max.checked_sub(backlog)?.saturating_sub(coming);
+        (self.paced_backlog, self.is_saturated) = (backlog, estimate.is_slow);
         // These bytes make up the next checkpoint, beside which writes need room too. A follower
         // takes more, so that it keeps up with a leader whose checkpoints are about as slow.
-        let (next_max, share_min) = if is_leader {
+        let (next_max, share_min) = if accepted.is_some() {
             (backlog_max / 8 * 3, room / 8)
         } else {
             (backlog_max / 2, room / 2)
         };
-        let share = next_max.saturating_sub(self.bytes).clamp(share_min, room);
+        let share = next_max
+            .saturating_sub(self.bytes + coming)
+            .clamp(share_min, room);
         Some(estimate.rate_for(share))
     }
 
@@ -249,6 +261,7 @@ impl Schedule {
     }
 
     pub(super) fn succeeded(&mut self, now: Instant, applied: LogId) {
+        let bytes = self.in_flight.as_ref().map_or(0, |it| it.bytes);
         let done = self.in_flight.take().map(|taken| taken.applied);
         assert_eq!(done, Some(applied), "this checkpoint was not requested");
         self.failures = 0;
@@ -256,6 +269,9 @@ impl Schedule {
             .progress
             .take()
             .filter(|it| !it.is_stuck(now, self.election_timeout));
+        // The time of a small checkpoint is mostly that of its syncs.
+        let large = progress.filter(|_| bytes >= self.bytes_max() / 2);
+        self.speed = large.map(|it| it.speed(now, bytes)).or(self.speed);
         self.last_tail = progress.and_then(|it| it.tail(now)).unwrap_or_default();
     }
 
@@ -351,7 +367,7 @@ mod tests {
     #[test]
     fn writes_are_paced_only_beyond_the_limit_and_while_the_checkpoint_progresses() {
         let mut schedule = schedule();
-        let rate = |it: &mut Schedule, at| it.write_rate(seconds(at), Some(8_000), true);
+        let rate = |it: &mut Schedule, at| it.write_rate(seconds(at), Some(8_000), Some(0));
         schedule.on_progress(seconds(0), 1, 1);
         schedule.begin(APPLIED);
         assert_eq!(rate(&mut schedule, 0), None);

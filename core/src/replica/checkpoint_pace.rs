@@ -33,6 +33,13 @@ pub(super) struct Progress {
     units: (u64, u64),
 }
 
+/// The bytes of log that a finished checkpoint covered, and the time that it took.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Speed {
+    bytes: usize,
+    time: Duration,
+}
+
 /// The times of a checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Estimate {
@@ -76,12 +83,18 @@ impl Progress {
             && self.tail(now).is_none_or(|it| it > tail_max)
     }
 
-    /// `None` if the checkpoint is stuck.
+    pub(super) fn speed(&self, now: Instant, bytes: usize) -> Speed {
+        let time = now.since(self.began);
+        Speed { bytes, time }
+    }
+
+    /// `None` if the checkpoint is stuck. `expected` is its duration at an earlier one's speed.
     pub(super) fn estimate(
         &self,
         now: Instant,
         election_timeout: Duration,
         last_tail: Duration,
+        expected: Duration,
     ) -> Option<Estimate> {
         let (elapsed, (done, total)) = (now.since(self.began), self.units);
         if self.is_stuck(now, election_timeout) {
@@ -92,14 +105,30 @@ impl Progress {
         let tail = self.tail(now).unwrap_or_default();
         let duration = Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
             + last_tail.saturating_sub(tail).max(tail);
-        let duration_min = election_timeout / 2;
+        // The first estimates can be so short that writes would take all their room at once.
+        let duration = match elapsed < election_timeout {
+            true => duration.max(expected),
+            false => duration,
+        };
+        let duration_min = brief_max(election_timeout);
         Some(Estimate {
             elapsed,
             duration: duration.max(duration_min),
-            // The first estimates can be several times too long. A follower that believed one would
+            // They can also be several times too long. A follower that believed one would
             // count as slow for long, and keep a leader that really is slow from handing over.
             is_slow: elapsed >= duration_min,
         })
+    }
+}
+
+impl Speed {
+    pub(super) fn time_for(self, bytes: usize) -> Duration {
+        let nanos = self.time.as_nanos() * bytes as u128 / self.bytes.max(1) as u128;
+        Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
+    }
+
+    pub(super) fn is_fast(self, election_timeout: Duration) -> bool {
+        self.time < brief_max(election_timeout)
     }
 }
 
@@ -115,4 +144,9 @@ impl Estimate {
     pub(super) fn reaches(self, bytes: usize, threshold: usize) -> bool {
         bytes as u128 * self.duration.as_micros() >= threshold as u128 * self.elapsed.as_micros()
     }
+}
+
+/// A checkpoint that takes this long is slow.
+fn brief_max(election_timeout: Duration) -> Duration {
+    election_timeout / 2
 }

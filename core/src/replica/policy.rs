@@ -165,7 +165,7 @@ impl Replica {
         self.raft.checkpoint_rate.is_some()
     }
 
-    /// Whether a checkpoint paces writes, or is so slow that the next will be due before it ends.
+    /// Whether a checkpoint is slow, and paces writes or will end after the next is due.
     #[must_use]
     pub const fn has_slow_checkpoint(&self) -> bool {
         self.schedule.is_saturated
@@ -188,7 +188,9 @@ impl Replica {
     /// for disk space.
     pub(super) fn update_throttle(&mut self, now: Instant) {
         let limit = self.memory.checkpoint_backlog_max;
-        let rate = self.schedule.write_rate(now, limit, self.raft.is_leader());
+        let rate = self
+            .schedule
+            .write_rate(now, limit, self.raft.accepted_bytes());
         if self.raft.set_checkpoint_rate(now, rate) {
             self.forwards.retry_throttled();
         }
@@ -205,7 +207,9 @@ impl Replica {
         } else {
             Throttle::AllWrites
         };
-        let before = self.raft.set_throttle(now, throttle);
+        let before = self
+            .raft
+            .set_throttle(now, throttle, self.has_slow_checkpoint());
         if before != Throttle::Off && throttle == Throttle::Off && self.raft.is_leader() {
             // The queued writes go first, or new ones could use up the capacity each time.
             self.forwards.retry_throttled();

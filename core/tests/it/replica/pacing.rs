@@ -25,6 +25,9 @@ struct SlowCluster {
     /// The leader is the first.
     members: Vec<NodeId>,
     slow: Vec<NodeId>,
+    disk_bytes_per_second: u32,
+    /// The time between two reports of progress.
+    report_millis: u64,
     /// The members among them whose checkpoints take this long instead, and report no progress.
     brief: BTreeMap<NodeId, Duration>,
     /// When each checkpoint in flight has begun, and how long it takes.
@@ -72,6 +75,8 @@ impl SlowCluster {
             cluster,
             members,
             slow,
+            disk_bytes_per_second: DISK_BYTES_PER_SECOND,
+            report_millis: 1,
             brief: BTreeMap::new(),
             checkpoints: BTreeMap::new(),
         }
@@ -133,22 +138,22 @@ impl SlowCluster {
         let Some(last) = member.checkpoint_in_flight.as_ref().map(|it| it.applied) else {
             return;
         };
+        let speed = self.disk_bytes_per_second;
         let brief = self.brief.get(&id).copied();
         let (began, time) = *self.checkpoints.entry(id).or_insert_with(|| {
             let saved = member.replica.checkpointed().index.0 + 1..=last.index.0;
             let entries = saved.filter_map(|index| member.replica.raft().entry(Index(index)));
             let bytes: usize = entries.map(Entry::weight).sum();
-            (
-                now,
-                brief.unwrap_or(seconds(bytes as u64) / DISK_BYTES_PER_SECOND),
-            )
+            (now, brief.unwrap_or(seconds(bytes as u64) / speed))
         });
         if now >= began + time {
             self.checkpoints.remove(&id);
             return member.complete_checkpoint();
         }
-        let [done, total] = [now.since(began), time].map(|it| it.as_millis().try_into().unwrap());
-        if brief.is_none() {
+        let [done, total]: [u64; 2] =
+            [now.since(began), time].map(|it| it.as_millis().try_into().unwrap());
+        let done = done / self.report_millis * self.report_millis;
+        if brief.is_none() && done > 0 {
             member.input(Input::CheckpointProgress { done, total });
         }
     }
@@ -185,15 +190,23 @@ fn many_writers_of_large_values_get_no_failure_and_hardly_delay_a_small_write() 
     }
 }
 
-/// A full batch takes over a second on these links, as it does between members that lack CPU time.
 #[test]
-fn a_paced_write_leaves_time_for_a_slow_commit() {
-    let mut slow = SlowCluster::start(3, &[0, 1, 2]);
-    slow.cluster.time_per_byte = Duration::from_micros(30);
-    let mut writers = slow.writers(96, VALUE_BYTES);
-    slow.run_for(seconds(60), &mut writers);
-    let wait = longest_wait(&writers);
-    assert!(wait < TIMEOUT - millis(500), "{wait:?}");
+fn large_writes_end_in_time_despite_slow_commits_and_late_reports() {
+    // Fast links let the first writes overrun the limit. On the slowest, a batch takes a second.
+    for (count, disk, micros_per_byte, report_millis) in [
+        (32, 10_000, 3, 800),
+        (96, 19_000, 3, 400),
+        (96, 17_000, 2, 400),
+        (96, 20_000, 30, 1),
+    ] {
+        let mut slow = SlowCluster::start(3, &[0, 1, 2]);
+        (slow.disk_bytes_per_second, slow.report_millis) = (disk, report_millis);
+        slow.cluster.time_per_byte = Duration::from_micros(micros_per_byte);
+        let mut writers = slow.writers(count, VALUE_BYTES);
+        slow.run_for(seconds(40), &mut writers);
+        let wait = longest_wait(&writers);
+        assert!(wait < TIMEOUT, "{count} writers, {disk} B/s: {wait:?}");
+    }
 }
 
 #[test]
@@ -214,14 +227,18 @@ fn a_follower_does_not_keep_sending_a_write_that_waits() {
 }
 
 #[test]
-fn brief_checkpoints_of_busy_followers_do_not_keep_a_slow_leader_in_place() {
-    let mut slow = SlowCluster::start(3, &[0, 1, 2]);
-    slow.brief = (slow.members[1..].iter().map(|&id| (id, millis(400)))).collect();
-    slow.cluster.time_per_byte = Duration::from_micros(10);
-    let (leader, mut writers) = (slow.members[0], slow.writers(96, VALUE_BYTES));
-    slow.run_until_paced(&mut writers);
-    slow.run_for(seconds(2), &mut writers);
-    assert_ne!(slow.cluster.leader(), leader);
+fn brief_checkpoints_neither_keep_a_slow_leader_nor_move_a_fast_one() {
+    for (first_brief, micros_per_byte) in [(1, 1), (1, 10), (0, 1)] {
+        let mut slow = SlowCluster::start(3, &[0, 1, 2]);
+        let brief = slow.members[first_brief..].iter();
+        slow.brief = brief.map(|&id| (id, millis(400))).collect();
+        slow.cluster.time_per_byte = Duration::from_micros(micros_per_byte);
+        let (leader, mut writers) = (slow.members[0], slow.writers(96, VALUE_BYTES));
+        slow.run_until_paced(&mut writers);
+        slow.run_for(seconds(3), &mut writers);
+        let has_moved = slow.cluster.leader() != leader;
+        assert_eq!(has_moved, first_brief > 0, "{micros_per_byte} µs a byte");
+    }
 }
 
 #[test]
