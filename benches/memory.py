@@ -47,7 +47,9 @@ def metric(member: Member, name: str) -> float:
 def fill(leader: Member, value_bytes: int, percent: float) -> int:
     """Writes the keys that `quoratectl bench` uses, and returns their number."""
     wanted = metric(leader, "etcd_server_quota_backend_bytes") * percent / 100
-    count = int(wanted / (len(f"{PREFIX}/100000") + value_bytes + 128))
+    key_bytes = len(f"{PREFIX}/100000") + value_bytes + 128
+    # Small keys reach the limit on their memory before the quota.
+    count = int(min(wanted / key_bytes, wanted * 9 / 8 / (key_bytes + 96)))
     value = b64("v" * value_bytes)
 
     def write(first: int) -> None:
@@ -140,7 +142,7 @@ def measure(cluster: Cluster, value_bytes: int, percent: float) -> tuple[int, bo
 def main() -> None:
     parser = argument_parser(__doc__)
     parser.add_argument("--memory", type=int, default=512, help="of each member, in MiB")
-    parser.add_argument("--percent", type=float, default=95, help="of the quota")
+    parser.add_argument("--percent", type=float, default=95, help="of what a member accepts")
     parser.add_argument("--value-sizes", type=int, nargs="+", default=[4096, 32])
     options = parser.parse_args()
     enter_namespaces()

@@ -110,7 +110,10 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
 pub fn encode_snapshot(frame: &SnapshotFrame) -> Vec<u8> {
     const SLACK: usize = 64;
     let hint = match frame {
-        SnapshotFrame::Header(header) => SLACK * header.slices.len(),
+        SnapshotFrame::Header(header) | SnapshotFrame::PackedHeader(header, _) => {
+            SLACK * header.slices.len()
+        }
+        SnapshotFrame::Values(values) => values.iter().map(|it| SLACK + it.1.len()).sum(),
         SnapshotFrame::Slice { bytes, .. } => bytes.len(),
         SnapshotFrame::Rows(rows) => {
             let row = |(key, row): &(Value, Value)| key.len() + row.len() + 10;

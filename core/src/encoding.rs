@@ -52,12 +52,6 @@ pub(crate) fn put<T: Serialize + ?Sized>(buffer: &mut Vec<u8>, value: &T) {
         .expect("numbers, bytes and sequences of known length encode");
 }
 
-/// The number of bytes that [`put`] appends.
-pub(crate) fn size<T: Serialize + ?Sized>(value: &T) -> usize {
-    postcard::experimental::serialized_size(value)
-        .expect("numbers, bytes and sequences of known length encode")
-}
-
 pub(crate) fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),

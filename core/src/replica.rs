@@ -7,6 +7,7 @@
 mod apply;
 mod budget;
 mod builder;
+mod capacity;
 mod checkpoint;
 mod checkpoint_pace;
 mod cluster;
@@ -25,6 +26,7 @@ mod leader;
 mod lost_slice;
 mod member_requests;
 mod memory;
+mod operands;
 mod outage;
 mod output;
 mod policy;
@@ -33,11 +35,14 @@ mod purge;
 mod queues;
 mod read_index;
 mod reads;
+mod repair;
 mod reply;
 mod requests;
 mod shutdown;
 mod snapshot;
 mod v3;
+mod value_cache;
+mod values;
 mod withdrawal;
 
 use alloc::boxed::Box;
@@ -71,6 +76,8 @@ pub use reply::{Reply, ReplyBody};
 pub use requests::RequestOptions;
 use requests::Requests;
 use v3::V3State;
+use value_cache::ValueCache;
+pub use values::{ValueRequest, ValueResponse};
 
 use crate::config::Config;
 use crate::ids::{Index, LogId, NodeId, RequestId, WatchId, WriteSeq};
@@ -153,6 +160,12 @@ pub struct Replica {
     purger: Purger,
     closer: lost_slice::SliceCloser,
     withdrawal: withdrawal::Withdrawal,
+    value_reads: values::ValueReads,
+    operands: operands::Operands,
+    cache: ValueCache,
+    repairs: repair::Repairs,
+    /// The earliest time at which this member announces its capacity.
+    next_announcement: Instant,
     received_snapshot: Option<Box<Store>>,
     checkpointed: LogId,
     /// The index below which the driver was last told to trim the WAL.
@@ -204,6 +217,7 @@ impl Replica {
                 let had_backlog = self.store.has_backlog();
                 self.record_backlog();
                 self.pause_after_backlog(had_backlog);
+                self.maintain_cache();
             }
             Input::Receive { .. } if self.has_withdrawn() => {}
             Input::Receive {
@@ -280,7 +294,12 @@ impl Replica {
                 to,
                 last,
                 delivered,
-            } => self.raft.snapshot_sent(to, last, delivered),
+            } => {
+                self.on_transfer_ended(now, to);
+                self.raft.snapshot_sent(to, last, delivered);
+            }
+            Input::ValuesRead(response) => self.on_values_read(now, response),
+            Input::ValuesLost(is_lost) => self.repairs.is_needed = is_lost,
             Input::SnapshotUnreadable => self.raft.snapshot_unreadable(now),
             Input::SnapshotReceived { store } => self.on_snapshot(store),
             Input::PeerConnected {
@@ -387,6 +406,13 @@ impl Replica {
             if let Some(output) = self.watches.poll(&self.store) {
                 return Some(self.watch_output(now, output));
             }
+            // Writes that no longer lack a value are proposed instead, which has outputs too.
+            let held_writes = self.operands.write_count();
+            if let Some(output) = self.request_values(now) {
+                return Some(output);
+            } else if self.operands.write_count() < held_writes {
+                continue;
+            }
             return self.checkpoint_if_due(now).or_else(|| self.trim_log());
         }
     }
@@ -414,6 +440,7 @@ impl Replica {
             self.compaction_deadline(),
             self.purge_deadline(),
             self.watches.cache_deadline(),
+            self.operands.deadline(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -478,7 +505,7 @@ impl Replica {
     }
 
     fn writes(&self) -> usize {
-        self.requests.proposals() + self.forwards.len()
+        self.requests.proposals() + self.forwards.len() + self.operands.write_count()
     }
 
     fn reads(&self) -> usize {
@@ -507,6 +534,8 @@ impl Replica {
                 WriteOutcome::NotDone => not_leader,
                 WriteOutcome::Unknown => RequestError::Dropped,
             }
+        } else if self.operands.cancel(request) {
+            RequestError::Busy
         } else if let Some(was_sent) = self.member_requests.cancel(request) {
             match was_sent {
                 true => RequestError::Dropped,
@@ -536,8 +565,11 @@ impl Replica {
             "checkpoint {applied} goes back"
         );
         self.schedule.succeeded(now, applied);
-        self.store
-            .checkpointed(applied, self.config.history_hot_bytes);
+        if !core::mem::take(&mut self.repairs.is_switching) {
+            self.store
+                .checkpointed(applied, self.config.history_hot_bytes);
+            self.cache.on_checkpointed();
+        }
         self.checkpointed = applied;
         self.plan_memory();
         self.raft.trim(applied.index.next());
@@ -571,7 +603,7 @@ impl Replica {
                     self.forwards.refused(RequestId(ticket), due);
                 }
             }
-            RaftOutput::NeedsSnapshot { to } => return Some(Output::SendSnapshot { to }),
+            RaftOutput::NeedsSnapshot { to } => return self.send_snapshot_for_log(to),
             RaftOutput::LostLeadership => {
                 // Pending proposals may still commit, but a closed member will not learn of it.
                 if self.is_closed() {
@@ -618,6 +650,8 @@ impl Replica {
         self.watches.trim_cache(now, &mut self.store);
         self.advance_purge(now);
         self.close_lost_slice(now);
+        self.announce_capacity(now);
+        self.seek_repair(now);
         self.save_without_log();
         self.expiry
             .remove_finished_holds(self.raft.cluster_time(now));
@@ -676,6 +710,7 @@ impl Replica {
         }
         let changes = self.store.take_changes();
         self.schedule.begin(self.store.applied());
+        self.cache.on_checkpoint(&self.store);
         Some(Output::Checkpoint(changes))
     }
 

@@ -9,6 +9,10 @@
 //! of the same snapshot stopped. Closed slices follow in chunks, oldest first, then table rows in
 //! key order. Each frame has a checksum, and the receiver verifies the state hash on loading.
 //!
+//! From cluster format 6 on, a snapshot is *packed*. Its slices and rows travel as the sender
+//! stores them, with references to their large values. Each of those is sent once, before the
+//! slices.
+//!
 //! [`Sender`] and [`Receiver`] make the decisions at the two ends; their drivers move the bytes. A
 //! slice's *place* is its position in the header's list.
 
@@ -27,7 +31,7 @@ pub use receiver::{Offer, Receiver};
 pub use sender::{SendStep, Sender};
 
 use crate::ids::LogId;
-use crate::store::{SliceId, Value};
+use crate::store::{SliceId, Value, ValueId, ValueRef};
 
 /// Describes a snapshot. Snapshots with equal headers have equal contents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +43,19 @@ pub struct SnapshotHeader {
     pub hash: u128,
     /// The closed slices of history that the state lists, oldest first.
     pub slices: Vec<SliceFile>,
+    /// Set if it is packed. It has a [frame](SnapshotFrame::PackedHeader) of its own then.
+    #[serde(skip)]
+    #[cfg_attr(feature = "arbitrary", arbitrary(default))]
+    pub packing: Option<Packing>,
+}
+
+/// How the sender of a packed snapshot stores it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Packing {
+    /// Differs between senders whose references may differ, so that a transfer does not mix them.
+    pub source: u64,
+    /// The size of each slice as it is sent.
+    pub slice_bytes: Vec<u64>,
 }
 
 /// The file of a closed slice of history.
@@ -47,7 +64,8 @@ pub struct SnapshotHeader {
 pub struct SliceFile {
     /// The slice's ID.
     pub id: SliceId,
-    /// The file size, or `None` if the sender has deleted this slice or marked it as lost.
+    /// The file size with all values, or `None` if the sender has deleted this slice or marked it
+    /// as lost.
     pub bytes: Option<u64>,
 }
 
@@ -73,6 +91,12 @@ pub enum SnapshotFrame {
         /// The total number of rows.
         rows: u64,
     },
+    /// The first frame of a packed snapshot.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    PackedHeader(SnapshotHeader, Packing),
+    /// The next values of a packed snapshot, ascending by ID. An empty frame follows the last.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Values(Vec<(ValueRef, Value)>),
 }
 
 /// A frame from the receiver of a snapshot.
@@ -106,7 +130,7 @@ pub enum SnapshotRefusal {
 }
 
 /// The next part of a snapshot that the receiver needs.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "arbitrary", derive(arbitrary::Arbitrary))]
 pub enum Cursor {
     /// A byte of a slice's file.
@@ -125,11 +149,19 @@ pub enum Cursor {
     },
     /// The transfer is complete.
     End,
+    /// A value of a packed snapshot. These come first.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Values {
+        /// The last value received, or `None` before the first.
+        after: Option<ValueId>,
+    },
 }
 
 /// What the receiver must do with an accepted frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
+    /// Verify these values against their references, and add them to the value files.
+    Values(Vec<(ValueRef, Value)>),
     /// Append these bytes to the slice's file.
     Slice {
         /// The slice's ID.
@@ -148,11 +180,43 @@ pub enum Part {
 impl SnapshotFrame {
     /// The approximate payload size of a frame. A larger row gets a frame of its own.
     pub const BYTES: usize = 256 << 10;
+
+    /// The first frame of the snapshot `header`.
+    #[must_use]
+    pub fn of_header(mut header: SnapshotHeader) -> Self {
+        match header.packing.take() {
+            Some(packing) => Self::PackedHeader(header, packing),
+            None => Self::Header(header),
+        }
+    }
+
+    /// The header, if this is a first frame.
+    #[must_use]
+    pub fn into_header(self) -> Option<SnapshotHeader> {
+        match self {
+            Self::Header(header) => Some(header),
+            Self::PackedHeader(header, packing) => Some(SnapshotHeader {
+                packing: Some(packing),
+                ..header
+            }),
+            Self::Values(_) | Self::Slice { .. } | Self::Rows(_) | Self::End { .. } => None,
+        }
+    }
 }
 
 impl SnapshotHeader {
     /// The most slices that a snapshot may list: far more than any history has.
     pub(crate) const SLICES_MAX: usize = 1 << 16;
+
+    /// The bytes to send for the slice at `place`; 0 if there is none.
+    fn sent_bytes(&self, place: u32) -> u64 {
+        let whole = self.slices.get(place as usize).and_then(|it| it.bytes);
+        let sent = whole.and_then(|whole| match &self.packing {
+            Some(packing) => packing.slice_bytes.get(place as usize).copied(),
+            None => Some(whole),
+        });
+        sent.unwrap_or(0)
+    }
 
     /// Returns a cursor at the first slice from position `place` on that must be sent, or at the
     /// first row if there is none. `have` lists the slices that the receiver has, in ascending
@@ -161,9 +225,8 @@ impl SnapshotHeader {
     pub fn next(&self, place: u32, have: &[u32]) -> Cursor {
         let from = usize::try_from(place).unwrap_or(usize::MAX);
         let mut slices = (place..).zip(self.slices.get(from..).unwrap_or_default());
-        let wanted = slices.find(|(place, slice)| {
-            slice.bytes.is_some_and(|bytes| bytes > 0) && have.binary_search(place).is_err()
-        });
+        let wanted = slices
+            .find(|(place, _)| self.sent_bytes(*place) > 0 && have.binary_search(place).is_err());
         match wanted {
             Some((place, _)) => Cursor::Slice { place, offset: 0 },
             None => Cursor::Rows {
@@ -202,7 +265,10 @@ impl Assembly {
             return Err("slices out of order");
         }
         have.sort_unstable();
-        let cursor = header.next(0, &have);
+        let cursor = match header.packing {
+            Some(_) => Cursor::Values { after: None },
+            None => header.next(0, &have),
+        };
         Ok(Self {
             header,
             have,
@@ -231,7 +297,8 @@ impl Assembly {
     /// Describes why the frame is invalid or out of order. The cursor does not move in that case.
     pub(crate) fn accept(&mut self, frame: SnapshotFrame) -> Result<Part, &'static str> {
         match frame {
-            SnapshotFrame::Header(_) => Err("a second header"),
+            SnapshotFrame::Header(_) | SnapshotFrame::PackedHeader(..) => Err("a second header"),
+            SnapshotFrame::Values(values) => self.accept_values(values),
             SnapshotFrame::Slice {
                 place,
                 offset,
@@ -243,11 +310,31 @@ impl Assembly {
                     self.cursor = Cursor::End;
                     Ok(Part::End)
                 }
-                Cursor::Rows { .. } | Cursor::Slice { .. } | Cursor::End => {
-                    Err("snapshot ended before it was complete")
-                }
+                Cursor::Values { .. }
+                | Cursor::Rows { .. }
+                | Cursor::Slice { .. }
+                | Cursor::End => Err("snapshot ended before it was complete"),
             },
         }
+    }
+
+    fn accept_values(&mut self, values: Vec<(ValueRef, Value)>) -> Result<Part, &'static str> {
+        let Cursor::Values { after } = self.cursor else {
+            return Err("unexpected values frame");
+        };
+        let ids = values.iter().map(|(reference, _)| reference.id);
+        if !after
+            .into_iter()
+            .chain(ids.clone())
+            .is_sorted_by(|a, b| a < b)
+        {
+            return Err("values that do not ascend");
+        }
+        self.cursor = match ids.clone().next_back() {
+            Some(last) => Cursor::Values { after: Some(last) },
+            None => self.header.next(0, &self.have),
+        };
+        Ok(Part::Values(values))
     }
 
     fn accept_slice(
@@ -261,9 +348,8 @@ impl Assembly {
             return Err("history chunk out of order");
         }
         let at = usize::try_from(place).map_err(|_| "no such slice")?;
-        let SliceFile { id, bytes: length } = self.header.slices[at];
+        let (id, length) = (self.header.slices[at].id, self.header.sent_bytes(place));
         let end = offset + bytes.len() as u64;
-        let length = length.expect("a cursor is at a slice that is sent");
         if end > length {
             return Err("a slice longer than its header says");
         }
@@ -306,6 +392,7 @@ mod tests {
 
     fn header() -> SnapshotHeader {
         SnapshotHeader {
+            packing: None,
             last: LogId::ZERO,
             hash: 7,
             slices: vec![
@@ -379,7 +466,9 @@ mod tests {
         let mut assembly = Assembly::new(header(), vec![2]).expect("the header is valid");
         let ends_slice = |part| match part {
             Ok(Part::Slice { is_last, .. }) => is_last,
-            Ok(Part::Rows(_) | Part::End) | Err(_) => panic!("expected part of a slice"),
+            Ok(Part::Values(_) | Part::Rows(_) | Part::End) | Err(_) => {
+                panic!("expected part of a slice")
+            }
         };
         assert!(!ends_slice(assembly.accept(slice_chunk(0, 0, b"abc"))));
         assert!(

@@ -18,6 +18,14 @@ pub struct Thresholds {
     pub inline_read_keys: usize,
     /// A deferred v3 read of up to this many keys [is cheap](crate::store::v3::Outcome::is_cheap).
     pub cheap_read_keys: usize,
+    /// From cluster format 6 on, a value of this size can leave memory.
+    pub large_value_bytes: usize,
+    /// The most cold values that the replica requests at a time, for one purpose.
+    pub value_batch_max: usize,
+    /// The most bytes of cold values that one request or one slice of history may load.
+    pub loaded_bytes_max: u64,
+    /// A v3 delete of at least this many keys detaches them, and records them in later steps.
+    pub detached_keys_min: usize,
     /// Maximum cached views. A view holds the keys of one range at one revision, for paged reads.
     pub views_max: usize,
     /// Maximum bytes that only cached views keep alive, unless an eighth of the store is more. The
@@ -100,6 +108,10 @@ impl Default for Thresholds {
         Self {
             inline_read_keys: 32,
             cheap_read_keys: 1024,
+            large_value_bytes: crate::store::LARGE_VALUE_BYTES,
+            value_batch_max: 1024,
+            loaded_bytes_max: u64::MAX,
+            detached_keys_min: 1000,
             views_max: 256,
             view_bytes_max: 128 << 20,
             view_idle_max: Duration::from_secs(60),
@@ -137,6 +149,9 @@ impl Thresholds {
     /// Raises the values that would divide by zero or stop all progress.
     pub(crate) fn usable(mut self) -> Self {
         for size in [
+            &mut self.large_value_bytes,
+            &mut self.value_batch_max,
+            &mut self.detached_keys_min,
             &mut self.comparisons_per_unit,
             &mut self.orphans_per_step,
             &mut self.searched_slices_max,

@@ -68,6 +68,9 @@ pub struct Options {
     /// bytes. The default is a share of the machine's or cgroup's memory, up to 8 GiB. `None`
     /// disables the quota.
     pub quota_bytes: Option<u64>,
+    /// Whether the quota grows to a quarter of the smallest member's disk, from cluster format 6
+    /// on.
+    pub has_default_quota: bool,
     /// The memory within which the log and the caches must fit, by default that of the machine or
     /// cgroup. With `None`, they have their full sizes.
     pub memory: Option<MemoryLimit>,
@@ -140,6 +143,7 @@ impl Options {
             replaces_cluster: None,
             bump_revision: None,
             quota_bytes: Some(default_quota(client_bytes)),
+            has_default_quota: false,
             memory: memory_bytes.map(|bytes| MemoryLimit::new(bytes, client_bytes)),
             auto_compaction: None,
             request_timeout: Duration::from_secs(5) + 2 * core.election_timeout,

@@ -333,9 +333,10 @@ fn run(
             let mut cluster = ClusterOptions::new(cluster_secret());
             cluster.format_max = peers.format_max();
             cluster.ticket = recovered.ticket;
+            let volume = data_dir.disk().volume(data_dir.path());
             let replica = Replica::builder(recovered.opening, cluster)
                 .config(options.core.clone())
-                .policy(policy(options))
+                .policy(policy(options, volume.map(|it| it.total)))
                 .purged(data_dir.purged())
                 .start(clock.now());
             shared.membership.store(Arc::clone(replica.membership()));

@@ -9,7 +9,7 @@ use http::request::Parts;
 use quorate_backup::etcd;
 use quorate_backup::format::{self, Header};
 use quorate_client::headers::CONFIRMS_SAVE;
-use quorate_core::store::Snapshot;
+use quorate_core::store::{Snapshot, Unreadable};
 use quorate_runtime::Node;
 use quorate_runtime::internal::Owner;
 use tokio::sync::OwnedSemaphorePermit;
@@ -49,10 +49,7 @@ pub(crate) async fn respond(
     snapshot: Snapshot,
     age: Option<Duration>,
 ) -> Option<Reply> {
-    send(member, head, record, snapshot, age, |header, snapshot| {
-        format::encode(header, snapshot.into_backup())
-    })
-    .await
+    send(member, head, record, snapshot, age, format::encode_snapshot).await
 }
 
 /// Like [`respond`], in etcd's format. `permit` is held until the sorted list of keys is freed.
@@ -77,7 +74,7 @@ pub(crate) async fn respond_as_etcd(
     send(member, head, Some(record), snapshot, age, encode).await
 }
 
-async fn send<I: Iterator<Item = Vec<u8>> + Send + 'static>(
+async fn send<I: Iterator<Item = Result<Vec<u8>, Unreadable>> + Send + 'static>(
     member: &Member,
     head: &Parts,
     record: Option<&Record>,
@@ -126,11 +123,16 @@ impl<I> Source<I> {
     }
 }
 
-impl<I: Iterator<Item = Vec<u8>> + Send + 'static> ChunkSource for Source<I> {
-    fn next_chunk(&mut self) -> Option<Bytes> {
+impl<I: Iterator<Item = Result<Vec<u8>, Unreadable>> + Send + 'static> ChunkSource for Source<I> {
+    fn next_chunk(&mut self) -> Result<Option<Bytes>, Unreadable> {
         if self.unsent.is_empty() {
-            self.unsent = self.chunks.next()?.into();
+            let Some(chunk) = self.chunks.next() else {
+                return Ok(None);
+            };
+            self.unsent = chunk?.into();
         }
-        Some(self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES)))
+        Ok(Some(
+            self.unsent.split_to(self.unsent.len().min(CHUNK_BYTES)),
+        ))
     }
 }

@@ -52,6 +52,12 @@ pub enum MembershipMessage {
         /// Zero while the follower is unhealthy.
         priority: u16,
     },
+    /// A follower has lost a value, and asks for a snapshot. Needs cluster format 6.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    NeedsSnapshot {
+        /// The last entry that it has applied, which the snapshot must include.
+        applied: Index,
+    },
 }
 
 /// What one member remembers of another's disk, so that the other can detect a rollback.
@@ -75,6 +81,7 @@ impl fmt::Display for MembershipMessage {
             Self::Reminder(it) => write!(f, "you had term {} and {}", it.term, it.acknowledged),
             Self::Synced { through } => write!(f, "synced {through}"),
             Self::Priority { priority } => write!(f, "priority {priority}"),
+            Self::NeedsSnapshot { applied } => write!(f, "needs a snapshot through {applied}"),
         }
     }
 }

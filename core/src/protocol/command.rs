@@ -49,6 +49,7 @@ impl Command {
             | Operation::Guarded { .. }
             | Operation::Configure(_)
             | Operation::Publish(_)
+            | Operation::Capacity(_)
             | Operation::Authorize(_) => None,
         }
     }
@@ -92,7 +93,7 @@ impl Command {
                 };
                 delete.path.as_key().len() + condition
             }
-            Operation::Configure(_) => 0,
+            Operation::Configure(_) | Operation::Capacity(_) => 0,
             Operation::Publish(publish) => {
                 publish.name.len() + publish.client_urls.iter().map(String::len).sum::<usize>()
             }
@@ -201,6 +202,20 @@ pub enum Operation {
         /// The write.
         write: GuardedWrite,
     },
+    /// Announces how much data a member can hold. Needs cluster format 6.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    Capacity(Capacity),
+}
+
+/// How much data a member can hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capacity {
+    /// The member.
+    pub member: NodeId,
+    /// The live data that fits on its disk.
+    pub disk_bytes: u64,
+    /// The memory for the keys and the small values.
+    pub memory_bytes: u64,
 }
 
 impl Operation {
@@ -220,7 +235,11 @@ impl Operation {
                 ..
             } => put.content == Content::Kept && put.when != When::Missing,
             Self::V3(call) => !call.request.adds_data(),
-            Self::Append(_) | Self::Configure(_) | Self::Publish(_) | Self::Authorize(_) => false,
+            Self::Append(_)
+            | Self::Configure(_)
+            | Self::Publish(_)
+            | Self::Capacity(_)
+            | Self::Authorize(_) => false,
         }
     }
 }

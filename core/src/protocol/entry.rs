@@ -70,7 +70,11 @@ impl Payload {
         let Self::Command(command) = self else {
             return false;
         };
-        !command.operation.is_cleanup() && !matches!(command.operation, Operation::Publish(_))
+        !command.operation.is_cleanup()
+            && !matches!(
+                command.operation,
+                Operation::Publish(_) | Operation::Capacity(_)
+            )
     }
 
     /// The configuration that this entry puts in force, if any.

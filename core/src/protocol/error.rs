@@ -60,6 +60,11 @@ pub enum Refusal {
         /// The quota in bytes.
         quota: u64,
     },
+    /// A read has failed on this member's disk. It is never stored or sent to a peer.
+    Unreadable(
+        /// The cause, which names the file.
+        alloc::string::String,
+    ),
 }
 
 impl fmt::Display for StoreError {
@@ -95,6 +100,7 @@ impl fmt::Display for Refusal {
                 f,
                 "database space exceeded: live data would be {needed} bytes, the quota is {quota}"
             ),
+            Self::Unreadable(cause) => write!(f, "cannot read a value: {cause}"),
             Self::AuthChanged => write!(f, "users or roles changed during the request"),
         }
     }

@@ -27,8 +27,8 @@ mod write;
 
 pub use auth::{AuthEdit, Grant, Role, User};
 pub use command::{
-    Append, ClientRequest, Command, Compare, Content, Delete, GuardedWrite, Operation, Publish,
-    Put, Scope, Settings, When,
+    Append, Capacity, ClientRequest, Command, Compare, Content, Delete, GuardedWrite, Operation,
+    Publish, Put, Scope, Settings, When,
 };
 pub use entry::{Entries, Entry, Payload};
 pub use error::{EndReason, PeerFault, Refusal, RequestError, StoreError};

@@ -42,6 +42,18 @@ impl Value {
             _ => Storage::Large(Arc::new(Box::from(bytes))),
         })
     }
+
+    /// The bytes in a single allocation. That copies those of a large value.
+    pub(crate) fn into_shared(self) -> Arc<[u8]> {
+        match self.0 {
+            Storage::Small(bytes) => bytes,
+            Storage::Large(bytes) => Arc::from(&**bytes),
+        }
+    }
+
+    pub(crate) const fn from_shared(bytes: Arc<[u8]>) -> Self {
+        Self(Storage::Small(bytes))
+    }
 }
 
 impl PartialEq for Value {

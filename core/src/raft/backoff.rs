@@ -17,7 +17,7 @@ const RESET_TIMEOUTS: u32 = 1_280;
 pub(super) enum Reason {
     /// A follower has a higher priority. It may look healthy, and fail whenever it leads.
     Priority,
-    /// The leader cannot read its snapshot.
+    /// The leader cannot read its snapshot or its values.
     UnreadableSnapshot,
     /// The leader is throttled. Load that causes this moves along with leadership, so the member
     /// that *takes* over counts the handover.

@@ -83,6 +83,21 @@ impl Raft {
         true
     }
 
+    /// Counts the entries through `last` as applied, for a snapshot that replaces only the store.
+    /// Returns `false` instead unless the log has that entry, and it is not before the applied one.
+    pub(crate) fn skip_to(&mut self, last: LogId) -> bool {
+        let can_skip = self.log.id_at(last.index) == Some(last) && last.index >= self.applied.index;
+        if !can_skip || self.is_leader() || self.stopping {
+            return false;
+        }
+        if last.index > self.committed {
+            self.commit_to(last.index);
+        }
+        (self.delivered, self.applied) = (last.index, last);
+        self.check_invariants();
+        true
+    }
+
     /// Whether an installed snapshot is not yet durable.
     #[must_use]
     pub fn is_installing(&self) -> bool {
@@ -117,18 +132,23 @@ impl Raft {
     /// Handles a snapshot that this member could not read. A leader that keeps failing transfers
     /// leadership, if a voter is up to date and so could send the snapshot instead.
     pub(crate) fn snapshot_unreadable(&mut self, now: Instant) {
-        let timeout = self.config.election_timeout;
+        let unreadable = &mut self.unreadable;
+        unreadable.count = unreadable.count.saturating_add(1);
+        unreadable.reported_until = now + self.config.election_timeout * REPORT_TIMEOUTS;
+        if unreadable.count >= UNREADABLE_MIN {
+            self.hand_over_unreadable(now);
+        }
+    }
+
+    /// If this member leads, transfers leadership because it cannot read its disk.
+    pub(crate) fn hand_over_unreadable(&mut self, now: Instant) {
         let mut voters = self.configurations.in_force().voters.iter();
         let has_successor = voters.any(|&voter| {
             let progress = self.member_progress(now, voter);
             self.could_lead(now, voter) && progress.is_some_and(|it| it.is_caught_up)
         });
-        let unreadable = &mut self.unreadable;
-        unreadable.count = unreadable.count.saturating_add(1);
-        unreadable.reported_until = now + timeout * REPORT_TIMEOUTS;
         let backoff = &mut self.unreadable_backoff;
-        let has_waited = backoff.allows(now, backoff.last_handover());
-        if has_successor && unreadable.count >= UNREADABLE_MIN && has_waited {
+        if has_successor && backoff.allows(now, backoff.last_handover()) {
             backoff.on_handover(now);
             self.transfer_to_best_voter(now);
         }

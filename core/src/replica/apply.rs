@@ -28,6 +28,9 @@ impl Replica {
             if !self.store.work.has_budget() || self.store.is_outpacing_history() {
                 return self.raft.pause_delivery();
             }
+            if !had_begun && (self.awaits_repair() || self.stalls_for_operands(now, entry)) {
+                return self.raft.pause_delivery();
+            }
             let is_ready = self.store.prepare(entry);
             self.schedule
                 .freed(live_bytes.saturating_sub(self.store.live_bytes()));
@@ -35,9 +38,10 @@ impl Replica {
                 return self.raft.pause_delivery();
             }
             self.apply(now, entry);
-            // This entry took several steps. Serve the reads that waited for it before the next
-            // entry blocks them again.
-            if had_begun && self.requests.reads() > 0 {
+            self.operands.has_stalled &= self.has_unapplied_entries();
+            // This entry took several steps. Serve the reads that waited for it, and evict, before
+            // the next entry blocks both again.
+            if had_begun && (self.requests.reads() > 0 || self.has_cache_work()) {
                 return self.raft.pause_delivery();
             }
             if self.pause_after_backlog(had_backlog) {
@@ -56,6 +60,11 @@ impl Replica {
             self.raft.pause_delivery();
         }
         pauses
+    }
+
+    /// Whether the next step could apply an entry, if there is one.
+    pub(super) fn can_apply(&self) -> bool {
+        self.store.is_mid_entry() || !self.operands.is_waiting() && !self.awaits_repair()
     }
 
     pub(super) fn has_unapplied_entries(&self) -> bool {

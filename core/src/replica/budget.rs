@@ -57,7 +57,8 @@ impl Replica {
     pub fn has_deferred_work(&self) -> bool {
         self.watches.has_work()
             || self.raft.is_trimming()
-            || self.raft.is_delivery_paused()
+            || self.raft.is_delivery_paused() && self.can_apply()
+            || self.has_cache_work()
             || self.store.has_backlog()
             || self.has_deferred_reads()
     }

@@ -14,6 +14,7 @@ use super::purge::Purger;
 use super::read_index::Rounds;
 use super::requests::Requests;
 use super::v3::V3State;
+use super::value_cache::ValueCache;
 use super::{Input, MemoryPlan, Policy, RecoveredState, Replica, lost_slice, priority, withdrawal};
 use crate::config::Config;
 use crate::ids::Index;
@@ -151,6 +152,11 @@ impl Replica {
             purger: Purger::default(),
             closer: lost_slice::SliceCloser::default(),
             withdrawal: withdrawal::Withdrawal::default(),
+            value_reads: Default::default(),
+            operands: Default::default(),
+            cache: ValueCache::new(&store),
+            repairs: Default::default(),
+            next_announcement: now,
             watches: Watches::new(
                 config.watches_max,
                 config.watch_scan_max,

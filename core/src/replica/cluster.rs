@@ -198,6 +198,9 @@ impl Replica {
                     let own = self.policy.leader_priority;
                     self.raft.on_priority(now, from, priority, own);
                 }
+                MembershipMessage::NeedsSnapshot { applied } => {
+                    self.on_snapshot_request(now, from, applied);
+                }
                 MembershipMessage::Query
                 | MembershipMessage::Removed
                 | MembershipMessage::Reminder(_) => {}

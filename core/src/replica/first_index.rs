@@ -46,6 +46,7 @@ impl Replica {
                         | Operation::Append(_)
                         | Operation::V3(_)
                         | Operation::Publish(_)
+                        | Operation::Capacity(_)
                 );
                 exists = (exists || *operation == create) && *operation != delete;
             }

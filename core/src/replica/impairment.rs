@@ -58,6 +58,8 @@ pub enum Impairment {
     /// Its data directory is gone, so it could keep no promise across a restart. To its peers it
     /// is like a crashed member. It still serves local reads, so that its state can be saved.
     DirectoryLost,
+    /// It cannot read a value, and waits for the snapshot that repairs it.
+    ValueLost,
 }
 
 impl Impairment {
@@ -68,7 +70,9 @@ impl Impairment {
         match self {
             Self::DiskFull => None,
             Self::StalledByFullDisk => Some(RequestError::DiskFull),
-            Self::Lagging | Self::Corrupt | Self::DirectoryLost => Some(RequestError::Busy),
+            Self::Lagging | Self::Corrupt | Self::DirectoryLost | Self::ValueLost => {
+                Some(RequestError::Busy)
+            }
             Self::Isolated => Some(RequestError::NotLeader { leader: None }),
         }
     }
@@ -89,6 +93,7 @@ impl fmt::Display for Impairment {
             Self::Isolated => "it cannot reach a leader",
             Self::Corrupt => "its state differs from the majority's",
             Self::DirectoryLost => "its data directory or its log was deleted or replaced",
+            Self::ValueLost => "it cannot read a value, and waits for a snapshot",
         })
     }
 }
@@ -236,7 +241,8 @@ impl Replica {
         let corrupt = self.fitness.is_corrupt.then_some(Impairment::Corrupt);
         let lost = self.has_withdrawn().then_some(Impairment::DirectoryLost);
         let before = (self.fitness.current, self.fitness.sent_away);
-        self.fitness.current = corrupt.or(lost).or(impairment);
+        let unreadable = self.awaits_repair().then_some(Impairment::ValueLost);
+        self.fitness.current = corrupt.or(lost).or(unreadable).or(impairment);
         self.fitness.escalate(now, unit);
         let (previous_impairment, _) = before;
         if previous_impairment != self.fitness.current {
@@ -282,7 +288,17 @@ impl Replica {
         match raft.leader_committed() {
             Some(committed) => {
                 let stored = raft.committed().min(raft.persisted_index());
-                fitness.track_lag(now, stored, committed, unit);
+                // Waiting for values is as bad for its clients as waiting for entries.
+                let applied = self
+                    .operands
+                    .has_stalled
+                    .then(|| self.store.applied().index);
+                fitness.track_lag(
+                    now,
+                    applied.map_or(stored, |it| it.min(stored)),
+                    committed,
+                    unit,
+                );
                 let is_stuck = raft.is_term_stalled(now, unit) || raft.is_term_throttled(now);
                 fitness.is_behind |=
                     raft.is_stalled_by_full_disk() || stored < committed && is_stuck;

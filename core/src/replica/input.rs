@@ -336,6 +336,13 @@ pub enum Input {
         /// The watch's ID.
         watch: WatchId,
     },
+    /// Completes [`Output::ReadValues`](super::Output::ReadValues).
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    ValuesRead(super::ValueResponse),
+    /// Whether the last checkpoint refers to a value that is neither on disk nor in memory. The
+    /// member then [steps aside](super::Impairment::ValueLost) until a snapshot has repaired it.
+    #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
+    ValuesLost(bool),
 }
 
 impl Input {

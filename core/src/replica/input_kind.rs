@@ -32,5 +32,5 @@ kinds! {
     PeerConnected Removed SetPolicy HistoryEvicted DiskPressure CheckpointNow PeersDown Corrupt
     HistoryReadFor ReclaimCredit RoundTrip LogPurged Purged CheckpointAwaitsSpace CheckpointCorrupt
     LogCorrupt DirectoryLost SnapshotUnreadable LogLost DirectoryReturned PeerGone
-    CheckpointProgress HistorySearched OmitPreviousValues
+    CheckpointProgress HistorySearched OmitPreviousValues ValuesRead ValuesLost
 }

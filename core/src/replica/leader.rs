@@ -39,10 +39,17 @@ impl Replica {
             return self.reply(request, Err(error));
         }
         let command = Arc::new(command);
-        let payload = Payload::Command(command.clone());
-        if self.raft.refuses_new_data() && payload.is_refused_when_full() {
+        if self.lacks_space_for(&command) || !self.hold_for_operands(request, &command) {
+            self.submit(now, request, command);
+        }
+    }
+
+    /// Proposes a write that was admitted, or queues it for the leader.
+    pub(super) fn submit(&mut self, now: Instant, request: RequestId, command: Arc<Command>) {
+        if self.lacks_space_for(&command) {
             return self.reply(request, Err(RequestError::DiskFull));
         }
+        let payload = Payload::Command(command.clone());
         if self.raft.defers_writes() {
             return self.forward(request, command);
         }
@@ -66,6 +73,10 @@ impl Replica {
         }
     }
 
+    fn lacks_space_for(&self, command: &Arc<Command>) -> bool {
+        self.raft.refuses_new_data() && Payload::Command(command.clone()).is_refused_when_full()
+    }
+
     fn delay_write(
         &mut self,
         now: Instant,
@@ -79,7 +90,7 @@ impl Replica {
     /// Whether the client of a write has given up. Starting the write now would be a surprise at
     /// best. And Go's client may have sent the call again with no time left, which would then take
     /// effect twice. A batch of keepalives has the ID of one client, but serves many.
-    fn is_overdue(&self, now: Instant, request: RequestId) -> bool {
+    pub(super) fn is_overdue(&self, now: Instant, request: RequestId) -> bool {
         self.requests.is_overdue(now, request) && !self.v3.keepalives.is_batch(request)
     }
 

@@ -49,6 +49,9 @@ pub struct MemoryLimit {
     /// Writes may not grow [`Store::memory_bytes`](crate::store::Store::memory_bytes) beyond this.
     #[serde(default)]
     pub data_bytes_max: Option<u64>,
+    /// Large values leave memory while they and the rest of the data take more than this.
+    #[serde(default)]
+    pub cache_bytes_max: Option<u64>,
 }
 
 /// The sizes that are in force.
@@ -81,6 +84,7 @@ impl MemoryLimit {
             full_room_bytes: FULL_ROOM_BYTES,
             has_fixed_log: false,
             data_bytes_max: None,
+            cache_bytes_max: None,
         }
     }
 
@@ -88,12 +92,13 @@ impl MemoryLimit {
     /// leaves room. A larger `chosen_quota` may use that room too, but no more.
     #[must_use]
     pub fn holding(self, fitting_bytes: u64, chosen_quota: Option<u64>) -> Self {
-        // With this eighth, values of 1 KiB or more reach the quota before the limit.
+        // With this eighth, values of 2 KiB or more reach the quota before the limit.
         let with_extra = |bytes: u64| bytes.saturating_add(bytes / 8);
         let one_copy = (self.total_bytes / 5 * 4).saturating_sub(PROCESS_BYTES + WORKING_BYTES);
         let chosen = chosen_quota.map_or(0, |quota| with_extra(quota).min(one_copy));
         Self {
             data_bytes_max: Some(with_extra(fitting_bytes).max(chosen)),
+            cache_bytes_max: Some(with_extra(fitting_bytes)),
             ..self
         }
     }
@@ -172,7 +177,8 @@ impl Replica {
     }
 
     pub(super) fn plan_memory(&mut self) {
-        self.memory = MemoryPlan::new(&self.config, &self.policy, self.store.memory_bytes());
+        let data_bytes = self.store.memory_bytes() + self.store.cached_bytes();
+        self.memory = MemoryPlan::new(&self.config, &self.policy, data_bytes);
         self.raft
             .set_log_limits(self.memory.log_bytes, self.memory.snapshot_log_bytes);
         self.raft.thresholds.catch_up_rate_max = self.memory.catch_up_rate;
@@ -180,6 +186,10 @@ impl Replica {
         self.schedule.limit_to(self.memory.checkpoint_bytes_max);
         self.watches.set_cold_slices_max(self.memory.cold_slices);
         self.store.thresholds.view_bytes_max = self.memory.view_bytes;
+        // Whatever would fit in memory as the whole store can also be read at once.
+        let loaded = self.policy.memory.and_then(|it| it.data_bytes_max);
+        let limit = self.policy.thresholds.loaded_bytes_max;
+        self.store.thresholds.loaded_bytes_max = loaded.map_or(limit, |it| it.min(limit));
     }
 }
 

@@ -3,7 +3,7 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::{Impairment, Reply};
+use super::{Impairment, Reply, ValueRequest};
 use crate::ids::{Index, LogId, NodeId, RequestId, V2Index, WatchId};
 use crate::protocol::{EndReason, Header, PeerFault, PeerMessage, RequestError, Write};
 use crate::store::{Changes, Event, SliceEvents, SliceId, v3};
@@ -123,5 +123,14 @@ pub enum Output {
     PurgeTables {
         /// The entry of the purge, which the last checkpoint includes.
         index: Index,
+    },
+    /// [Serve](ValueRequest::serve) this on another thread, then report
+    /// [`Input::ValuesRead`](super::Input::ValuesRead). At most four are in flight.
+    ReadValues(ValueRequest),
+    /// Switch to the tables of a received snapshot, and leave the log as it is. Retry until that
+    /// succeeds, then report [`Input::Checkpointed`](super::Input::Checkpointed).
+    InstallSnapshot {
+        /// The last entry in the snapshot.
+        last: LogId,
     },
 }

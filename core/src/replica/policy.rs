@@ -87,6 +87,12 @@ pub struct Policy {
     /// The log and the caches shrink to fit this: see [`Replica::memory_plan`].
     #[serde(default)]
     pub memory: Option<MemoryLimit>,
+    /// The live data that fits on this member's disk.
+    #[serde(default)]
+    pub disk_bytes: Option<u64>,
+    /// Whether the lowest `disk_bytes` of the members replaces `quota_bytes` in cluster format 6.
+    #[serde(default)]
+    pub has_default_quota: bool,
 }
 
 impl Policy {
@@ -120,15 +126,17 @@ impl Policy {
     #[must_use]
     pub fn step_work_bound(&self, config: &Config) -> Option<u64> {
         let (rows, limits) = (self.removal_step?.get() as u64, &self.thresholds);
-        // Six activities have a budget: applying, two kinds of reads, delivery for each API, and
-        // scanning history. Each can begin one more operation just before its budget ends.
-        // Three more kinds of work come on top: one indivisible part of an entry, recording a
-        // removal in history, and one scan for a watch that is catching up.
+        // Seven activities have a budget: applying, two kinds of reads, delivery for each API,
+        // scanning history, and eviction. Each can begin one more operation just before its budget
+        // ends. Four more kinds of work come on top: one indivisible part of an entry, recording a
+        // removal in history, one scan for a watch that is catching up, and a batch of values for
+        // each purpose.
         let entry = rows * (2 * work::ROW + limits.comparisons_per_unit as u64 * work::VISIT)
             + u64::from(config.expiry_batch_max) * 2 * work::ROW;
         let history = (rows + limits.inline_history_units as u64) * work::ROW;
         let scan = (config.watch_scan_max + limits.matched_rows_max) as u64 * work::ROW;
-        Some(6 * (limits.step_work_max + 8 * work::ROW) + entry + history + scan)
+        let values = limits.value_batch_max as u64 * 2 * work::ROW;
+        Some(7 * (limits.step_work_max + 8 * work::ROW) + entry + history + scan + values)
     }
 }
 
@@ -245,12 +253,8 @@ impl Replica {
     pub fn quota_bytes(&self) -> Option<u64> {
         let (live, memory) = (self.store.live_bytes(), self.store.memory_bytes());
         let memory_max = self.data_bytes_max().filter(|&max| memory >= max / 2);
-        let fitting = memory_max.map(|it| (it + live).saturating_sub(memory));
-        self.policy.quota_bytes.into_iter().chain(fitting).min()
-    }
-
-    fn data_bytes_max(&self) -> Option<u64> {
-        self.policy.memory.and_then(|limit| limit.data_bytes_max)
+        let fitting = memory_max.map(|it| it.saturating_add(live).saturating_sub(memory));
+        self.disk_quota_bytes().into_iter().chain(fitting).min()
     }
 
     /// Checks a write against the quota and the memory, and reserves its growth until it is
@@ -261,7 +265,7 @@ impl Replica {
         request: RequestId,
         command: &Command,
     ) -> Result<(), RequestError> {
-        let (quota, memory_max) = (self.policy.quota_bytes, self.data_bytes_max());
+        let (quota, memory_max) = (self.disk_quota_bytes(), self.data_bytes_max());
         if quota.is_none() && memory_max.is_none() {
             return Ok(());
         }

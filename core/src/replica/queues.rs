@@ -16,6 +16,9 @@ pub struct Queues {
     /// write, or after a snapshot has replaced the log: this member then cannot tell whether its
     /// pending writes in that log were applied, and forwards those with a request ID again.
     pub forwarded_bytes: usize,
+    /// The bytes of the writes that wait for a cold value. It exceeds `uncommitted_bytes_max` only
+    /// by a single write.
+    pub reading_bytes: usize,
     /// Pending reads. At most `reads_max`.
     pub reads: usize,
     /// Open watches. At most `watches_max`.
@@ -94,6 +97,7 @@ impl Replica {
         Queues {
             writes: self.writes(),
             forwarded_bytes: self.forwards.bytes(),
+            reading_bytes: self.operands.write_bytes,
             reads: self.reads(),
             watches: self.watches.len(),
             unanswered: self.watch_headers.len(),

@@ -11,7 +11,7 @@ use super::{Replica, ReplyBody};
 use crate::ids::{Index, RequestId, V2Index};
 use crate::protocol::{Refusal, RequestError, StoreError};
 use crate::store::v3::Call;
-use crate::store::{Consistency, Query, Store};
+use crate::store::{Consistency, Found, Query, Store};
 use crate::time::Instant;
 use crate::work;
 
@@ -103,8 +103,11 @@ impl Replica {
     fn serve_read(&mut self, now: Instant, request: RequestId, read: Read) {
         let result = match &read {
             Read::V2(query) => {
-                let found = self.store.list(&query.path, query.recursive);
-                found.map(|(node, children)| ReplyBody::Found { node, children })
+                let found = self.store.find(&query.path, query.recursive);
+                found.map(|found| match found {
+                    Found::Node(node, children) => ReplyBody::Found { node, children },
+                    Found::Cold(key) => ReplyBody::Cold(key),
+                })
             }
             Read::V3 {
                 admitted: Some(at), ..
@@ -127,6 +130,7 @@ impl Replica {
                 Ok(ReplyBody::V3(outcome))
             }
         };
+        result.iter().for_each(|body| self.promote(body));
         self.reply_applied(now, request, result);
     }
 }

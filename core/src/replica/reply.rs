@@ -2,9 +2,9 @@
 
 use alloc::sync::Arc;
 
-use crate::protocol::Header;
+use crate::protocol::{Header, RequestError};
 use crate::store::v3::Outcome;
-use crate::store::{Body, Event, Listing, Response, Tree};
+use crate::store::{Body, ColdKey, Event, Listing, Response, Tree};
 
 /// The result of a successful request.
 #[derive(Clone, Debug)]
@@ -38,28 +38,32 @@ pub enum ReplyBody {
         /// The children, if the node is a directory.
         children: Option<Listing>,
     },
+    /// A v2 read has found a key whose value is on disk.
+    Cold(ColdKey),
     /// The result of a v3 request, which may be one of the API's errors.
     V3(Outcome),
 }
 
 impl Reply {
-    /// Converts this to a v2 response. It collects a directory's children on the calling thread,
-    /// and discards a v3 result.
-    #[must_use]
-    pub fn into_response(self) -> Response {
+    /// Converts this to a v2 response. It collects a directory's children and reads cold values on
+    /// the calling thread, and discards a v3 result.
+    ///
+    /// # Errors
+    /// A value cannot be read.
+    pub fn into_response(self) -> Result<Response, RequestError> {
+        let header = self.header;
+        let unreadable = |error| RequestError::Store { header, error };
         let body = match self.body {
             ReplyBody::Done | ReplyBody::V3(_) => Body::Done,
             ReplyBody::Changed(event) => Body::Changed(event),
+            ReplyBody::Cold(key) => Body::Found(key.read().map_err(unreadable)?),
             ReplyBody::Found { mut node, children } => {
                 if let Some(children) = children {
-                    node.children = children.into_children();
+                    node.children = children.into_children().map_err(unreadable)?;
                 }
                 Body::Found(node)
             }
         };
-        Response {
-            header: self.header,
-            body,
-        }
+        Ok(Response { header, body })
     }
 }

@@ -40,6 +40,9 @@ impl Replica {
             };
             self.reply(request, result);
         }
+        for request in self.operands.take_writes() {
+            self.reply(request, Err(RequestError::Stopping));
+        }
         self.raft.shutdown(now);
         if !self.raft.is_leader() {
             self.drop_proposals();
@@ -67,6 +70,7 @@ impl Replica {
         self.stopping
             && self.outbox.is_empty()
             && !self.watches.has_work()
+            && !self.watches.awaits_values()
             && !self.store.is_mid_entry()
             && self.drain_until.is_none()
             && self.requests.proposals() == 0

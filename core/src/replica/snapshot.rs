@@ -4,12 +4,16 @@ use alloc::boxed::Box;
 
 use super::forward::WriteOutcome;
 use super::requests::Proposal;
+use super::value_cache::ValueCache;
 use super::{Output, Replica};
 use crate::ids::{LogId, NodeId};
 use crate::membership::Membership;
 use crate::protocol::RequestError;
 use crate::store::Store;
 use crate::time::Instant;
+
+/// The log for a lagging peer may take this fraction of the memory, beside the cached values.
+const LOG_MEMORY_DIVISOR: u64 = 4;
 
 impl Replica {
     pub(super) fn on_snapshot_started(&mut self, to: NodeId, last: LogId) {
@@ -18,9 +22,15 @@ impl Replica {
     }
 
     /// The size of a snapshot's rows. The more a snapshot costs, the more log Raft keeps for
-    /// lagging peers.
+    /// lagging peers. That log is in memory, so it cannot grow with the values on disk.
     pub(super) fn retention_base_bytes(&self) -> usize {
-        usize::try_from(self.store.row_bytes()).unwrap_or(usize::MAX)
+        let limit = self
+            .policy
+            .memory
+            .map(|it| it.total_bytes / LOG_MEMORY_DIVISOR);
+        let limit = limit.filter(|_| self.store.allows_cold_values());
+        let bytes = self.store.row_bytes().min(limit.unwrap_or(u64::MAX));
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// Keeps a snapshot until it can be installed, replacing any that is already waiting.
@@ -50,7 +60,9 @@ impl Replica {
         };
         let last = store.applied();
         let membership = Membership::applied(&self.cluster.bootstrap, &store);
-        if !self.raft.install(now, last, store.clock(), membership) {
+        // A member that has lost a value keeps its log, and switches tables as for a checkpoint.
+        let keeps_log = self.repairs.is_needed && self.raft.skip_to(last);
+        if !keeps_log && !self.raft.install(now, last, store.clock(), membership) {
             self.outbox.push_back(Output::DropSnapshot { last });
             return true;
         }
@@ -60,9 +72,18 @@ impl Replica {
         self.plan_memory();
         self.on_store_advanced(now);
         self.v3.views = Default::default();
-        self.checkpointed = last;
-        self.trimmed = last.index.next();
+        self.cache = ValueCache::new(&self.store);
+        self.operands.on_install();
+        self.repairs.is_needed = false;
         self.schedule.superseded();
+        if keeps_log {
+            self.repairs.is_switching = true;
+            self.schedule.begin(last);
+            self.outbox.push_back(Output::InstallSnapshot { last });
+        } else {
+            self.checkpointed = last;
+            self.trimmed = last.index.next();
+        }
         self.watches.replaced(&self.store);
         self.on_membership_applied(now);
         for Proposal { request, command } in self.requests.take_covered_by_snapshot(last.index) {

@@ -196,6 +196,7 @@ fn is_wrong_kind(kinds: NodeKinds, operation: &Operation, refusal: &Refusal) -> 
         Operation::Delete(delete) => &delete.path,
         Operation::Configure(_)
         | Operation::Publish(_)
+        | Operation::Capacity(_)
         | Operation::Authorize(_)
         | Operation::V3(_)
         | Operation::Guarded { .. } => return false,

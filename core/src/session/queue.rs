@@ -188,7 +188,10 @@ impl Changes {
                 start_revision: read_revision + 1,
                 ..Watch::default()
             };
-            self.0.create(link, id, watch).map_err(QueueError::Watch)
+            let needs_previous = false;
+            self.0
+                .create_with(link, id, watch, needs_previous)
+                .map_err(QueueError::Watch)
         })
     }
 

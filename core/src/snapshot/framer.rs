@@ -1,14 +1,29 @@
-//! Splits a checkpoint into snapshot frames: first the history slice files, then the table rows.
+//! Splits a checkpoint into snapshot frames: first the values of a packed one, then the history
+//! slice files, and then the table rows.
 
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{Cursor, SnapshotFrame, SnapshotHeader};
-use crate::store::Value;
+use crate::store::{Value, ValueId, ValueRef};
 
 /// Read access to a checkpoint that does not change meanwhile.
 pub trait CheckpointReader {
+    /// Reads about `bytes` of the values above `after` that a packed snapshot needs, ascending by
+    /// ID. Those are the values of the rows, and of the slices whose places are not in `have`.
+    ///
+    /// # Errors
+    /// Why they cannot be read.
+    fn next_values(
+        &mut self,
+        _after: Option<ValueId>,
+        _have: &[u32],
+        _bytes: usize,
+    ) -> Result<Vec<(ValueRef, Value)>, String> {
+        Ok(Vec::new())
+    }
+
     /// Reads exactly `length` bytes of the slice at `place` in the header.
     ///
     /// # Errors
@@ -47,13 +62,30 @@ impl Framer {
         header: &SnapshotHeader,
         reader: &mut impl CheckpointReader,
     ) -> Option<Result<SnapshotFrame, String>> {
-        // The cursor stays at `End` unless `chunk` or `rows` moves it on, so an error ends the
+        // The cursor stays at `End` unless a frame moves it on, so an error ends the
         // stream.
         match core::mem::replace(&mut self.cursor, Cursor::End) {
+            Cursor::Values { after } => Some(self.values(header, reader, after)),
             Cursor::Slice { place, offset } => Some(self.chunk(header, reader, place, offset)),
             Cursor::Rows { after, count } => Some(self.rows(reader, after, count)),
             Cursor::End => None,
         }
+    }
+
+    fn values(
+        &mut self,
+        header: &SnapshotHeader,
+        reader: &mut impl CheckpointReader,
+        after: Option<ValueId>,
+    ) -> Result<SnapshotFrame, String> {
+        let values = reader.next_values(after, &self.have, self.frame_bytes)?;
+        self.cursor = match values.last() {
+            Some((last, _)) => Cursor::Values {
+                after: Some(last.id),
+            },
+            None => header.next(0, &self.have),
+        };
+        Ok(SnapshotFrame::Values(values))
     }
 
     fn chunk(
@@ -64,8 +96,7 @@ impl Framer {
         offset: u64,
     ) -> Result<SnapshotFrame, String> {
         // The position comes from the peer, so it must be validated.
-        let file = header.slices.get(place as usize);
-        let total = file.and_then(|file| file.bytes).unwrap_or(0);
+        let total = header.sent_bytes(place);
         if offset >= total {
             return Err(format!("slice {place} has no data at offset {offset}"));
         }

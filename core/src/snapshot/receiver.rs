@@ -232,6 +232,12 @@ impl Receiver {
         self.stage = Stage::Idle;
     }
 
+    /// Reports that the member has lost a value. It then needs even the snapshot that it has
+    /// installed before, and its slices may lack that value too.
+    pub const fn on_values_lost(&mut self) {
+        (self.installed, self.reuses_slices) = (None, false);
+    }
+
     /// Reports that the files of the verified snapshot were removed.
     pub fn on_discarded(&mut self) {
         self.stage = Stage::Idle;

@@ -8,6 +8,9 @@ use crate::time::{Duration, Instant};
 /// The lowest rate, in bytes per second, at which a receiver is expected to load and verify.
 const VERIFY_RATE_MIN: u64 = 16 << 20;
 
+/// A leader that has written no log for this long counts as idle.
+const IDLE_AFTER: Duration = Duration::from_millis(100);
+
 /// What the driver of a [`Sender`] does next.
 #[derive(Clone, Debug)]
 pub enum SendStep {
@@ -38,6 +41,8 @@ pub struct Sender {
     stalled_streams: u32,
     next_frame_at: Instant,
     sent_bytes: u64,
+    /// The latest count of the log's writes, and when it was first seen.
+    log_writes: Option<(u64, Instant)>,
 }
 
 impl Sender {
@@ -52,6 +57,7 @@ impl Sender {
             stalled_streams: 0,
             next_frame_at: Instant(0),
             sent_bytes: 0,
+            log_writes: None,
         }
     }
 
@@ -100,6 +106,16 @@ impl Sender {
         let bytes = slices.fold(self.sent_bytes, u64::saturating_add);
         let verifying = Duration::from_secs(bytes / VERIFY_RATE_MIN);
         self.limits.reply_timeout.saturating_add(verifying)
+    }
+
+    /// Reports how often the member has written its log. The limit on the rate protects commits, so
+    /// it does not apply while this stays the same.
+    pub fn on_log_writes(&mut self, now: Instant, count: u64) {
+        match self.log_writes.filter(|it| it.0 == count) {
+            Some((_, since)) if now.since(since) >= IDLE_AFTER => self.next_frame_at = now,
+            Some(_) => {}
+            None => self.log_writes = Some((count, now)),
+        }
     }
 
     /// Returns when a frame of `bytes` that is ready at `now` may be sent. Idle time is not saved

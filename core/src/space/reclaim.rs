@@ -8,7 +8,9 @@ use core::mem;
 
 use super::SpaceLimits;
 use crate::ids::V2Index;
-use crate::store::{Changes, Record, Row, RowKey, SliceId, SliceInfo, slices_to_evict};
+use crate::store::{
+    Changes, Record, Row, RowKey, SliceId, SliceInfo, Stored, Written, slices_to_evict,
+};
 
 /// Slices share their large values with the live keys. If evicting all history would free less than
 /// its size divided by this number, it "takes hardly any space of its own".
@@ -160,19 +162,18 @@ impl Reclaimer {
     }
 
     fn row_bytes(&self, changes: &Changes) -> u64 {
-        let events = changes.history.iter().map(Record::payload_bytes);
+        let events = changes.history.iter().map(Record::resident_bytes);
         let mut bytes: usize = events.sum();
         for (key, row) in changes.rows.iter() {
             if let RowKey::Key(name) | RowKey::Tombstone(name) | RowKey::Directory(name) = key {
                 bytes += name.len();
             }
-            if let Some(Row::Key(key)) = row {
+            if let Some(Written::Row(Row::Key(key))) = row {
                 bytes += key.value.len();
-            } else if let Some(Row::Event(event)) = row {
-                // It stands for the key that it wrote, whose value is stored even if the event's
-                // slice is evicted.
-                bytes += event.node.value.as_ref().map_or(0, |value| value.len());
-            } else if let Some(Row::Answer(answer)) = row
+            } else if let Some(Written::Key(record)) = row {
+                // The key's value is stored even if the record's slice is evicted.
+                bytes += record.event().node.value.as_ref().map_or(0, Stored::len);
+            } else if let Some(Written::Row(Row::Answer(answer))) = row
                 && let Ok(Some(event)) = &answer.outcome
             {
                 // A response that is cached for retries holds a copy of its event.

@@ -1,8 +1,9 @@
 //! Deferred bookkeeping, which keeps a large removal from blocking the entries after it.
 //!
-//! Removing a directory detaches its subtree in O(log n), which is all that later requests can
-//! observe. Each removed node also needs a history record, a tombstone and a hash update. That work
-//! is queued here, and the history updates of later entries queue behind it to keep their order.
+//! Removing a directory or a large v3 range detaches its nodes in O(log n), which is all that later
+//! requests can observe. Each removed node also needs a history record, a tombstone and a hash
+//! update. That work is queued here, and the history updates of later entries queue behind it to
+//! keep their order.
 //!
 //! No response depends on history, tombstones or the hash, and the state after the backlog has
 //! drained does not depend on how the work was divided. Watches and checkpoints wait for it.
@@ -19,11 +20,12 @@ use core::ops::Range;
 use super::Store;
 use super::event::{Action, Audience, Event};
 use super::history::EventLocation;
-use super::keyspace::Descendants;
+use super::keyspace::{Descendants, DetachedRange, RemovedNode};
 use super::record::Record;
 use super::tag::{RevisionTag, Visibility};
+use super::v3::SharedLeases;
 use crate::ids::{ChangeId, Index, V2Index, V3Revision};
-use crate::protocol::Settings;
+use crate::protocol::{Path, Settings};
 use crate::time::ClusterTime;
 use crate::work;
 
@@ -61,6 +63,8 @@ pub(super) enum Task {
         action: Action,
         v3_revision: Option<V3Revision>,
     },
+    /// Add the event of every key that a range delete has detached.
+    Range(Box<RangeRemoval>),
     /// Enforce the history limits as of the end of an entry.
     EndOfEntry {
         settings: Arc<Settings>,
@@ -70,6 +74,16 @@ pub(super) enum Task {
         v3_revisions: Range<i64>,
         index: Index,
     },
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct RangeRemoval {
+    pub(super) nodes: DetachedRange,
+    /// The v3 leases at the time of the delete, which the events show as TTLs.
+    pub(super) leases: SharedLeases,
+    pub(super) next: V2Index,
+    pub(super) at: ClusterTime,
+    pub(super) revision: V3Revision,
 }
 
 impl Store {
@@ -236,6 +250,18 @@ impl Store {
                     self.backlog.tasks.push_front(task);
                     event.into()
                 }
+                Task::Range(ref mut removal) => {
+                    let Some(node) = removal.nodes.next() else {
+                        continue;
+                    };
+                    let record = self.remove_detached(removal, node);
+                    self.backlog.tasks.push_front(task);
+                    let Some(record) = record else {
+                        *budget -= 1;
+                        continue;
+                    };
+                    record
+                }
                 Task::EndOfEntry {
                     settings,
                     clock,
@@ -267,6 +293,32 @@ impl Store {
         false
     }
 
+    /// Finishes the removal of one node of a range, and returns its record if it is a key.
+    fn remove_detached(
+        &mut self,
+        removal: &mut RangeRemoval,
+        (path, is_path, taken): (Path, bool, RemovedNode),
+    ) -> Option<Record> {
+        let (mut node, meta) = (
+            self.leases.table().state(taken.node_ref()),
+            taken.node_ref().meta(),
+        );
+        self.work.add(work::ROW);
+        if is_path {
+            (self.keyspace).uncount(&mut self.tracker, &removal.nodes, &path);
+        }
+        (self.keyspace).untrack_removed(&mut self.tracker, &path, taken);
+        if let Some(lease) = removal.leases.get(meta?.lease) {
+            node.lease = Some(lease.to_v2());
+        }
+        self.release(&node);
+        let id = ChangeId::first_of(removal.next);
+        removal.next = removal.next.next();
+        let tag = RevisionTag::removal(Visibility::of(is_path), removal.revision, meta);
+        let audience = Audience::Versioned(tag);
+        Some(Event::removal(id, removal.at, Action::Delete, audience, path, node).into())
+    }
+
     fn record_now(&mut self, event: Record) {
         self.work.add(record_work(&event));
         self.tombstones.update(&mut self.tracker, &event);
@@ -276,12 +328,12 @@ impl Store {
 }
 
 fn units(event: &Record) -> usize {
-    1 + event.payload_bytes() / BYTES_PER_UNIT
+    1 + event.resident_bytes() / BYTES_PER_UNIT
 }
 
 /// The cost of recording `event` in the finer units of `work`, which meter the whole step.
 fn record_work(event: &Record) -> u64 {
-    work::ROW + work::of_bytes(event.path().len() + event.payload_bytes())
+    work::ROW + work::of_bytes(event.path().len() + event.resident_bytes())
 }
 
 /// Reserves `count` change IDs starting at `next`, and returns the first.

@@ -23,10 +23,12 @@ use super::key::Key;
 use super::row::{FORMAT, hash_encoded};
 use super::tag::Meta;
 use super::v3::{KEY_BYTES_MAX, KeyValue, MoveState, Revisions, SharedLease};
+use super::valued::{Scheme, SplitRow, Valued};
 use super::{
     Auth, AuthHead, Changed, DirectoryRow, Head, KeyRow, LeaseRow, LoadError, Path, Role, Row,
     RowKey, Store, User, Value, reserved,
 };
+use super::{DecodedRow, LARGE_VALUE_BYTES, Loader, Stored};
 use crate::encoding;
 use crate::ids::{ChangeId, Index, LeaseId, LogId, Term, V2Index};
 use crate::membership::ClusterFormat;
@@ -200,6 +202,11 @@ pub type EncodedRow = (Vec<u8>, Vec<u8>);
 #[derive(Debug)]
 pub struct RowBuilder {
     index: u64,
+    format: ClusterFormat,
+    /// Whether the backup has v3 data. Otherwise it is restored in cluster format 1.
+    has_v3: bool,
+    /// The number of large values so far, which also gives the next one its ID.
+    large_values: u64,
     /// The key of the last record other than a system row, for checking the order.
     previous: RowKey,
     /// Every row but the keys. Directories wait here for their child counts.
@@ -212,9 +219,11 @@ pub struct RowBuilder {
 }
 
 impl RowBuilder {
-    /// Creates a builder for a backup that was taken at the v2 index `index`.
+    /// Creates a builder for a backup that was taken at the v2 index `index`. Its v3 data gets
+    /// cluster format 6 if `format_max` allows that, so that its values need not fit in memory. If
+    /// not, it gets format 3, which every release with v3 can open.
     #[must_use]
-    pub fn new(index: u64) -> Self {
+    pub fn new(index: u64, format_max: ClusterFormat) -> Self {
         let root = Row::Directory(DirectoryRow {
             changed: Changed::new(ChangeId::ZERO, ChangeId::ZERO),
             children: 0,
@@ -223,6 +232,12 @@ impl RowBuilder {
         });
         Self {
             index,
+            format: match Scheme::of(format_max) {
+                Scheme::Bytes => ClusterFormat::V3,
+                Scheme::Digests => ClusterFormat::V6,
+            },
+            has_v3: false,
+            large_values: 0,
             previous: RowKey::Head,
             deferred: BTreeMap::from([
                 (RowKey::Settings, Row::Settings(Arc::default())),
@@ -242,7 +257,7 @@ impl RowBuilder {
     ///
     /// # Errors
     /// The record is out of order, or no store can have contained it.
-    pub fn add(&mut self, record: Record) -> Result<Option<EncodedRow>, LoadError> {
+    pub fn add(&mut self, record: Record) -> Result<Option<(Vec<u8>, SplitRow)>, LoadError> {
         let key = record.row_key();
         let invalid = |what| LoadError::Inconsistent {
             at: key.encode()[1..].escape_ascii().to_string(),
@@ -264,7 +279,8 @@ impl RowBuilder {
         }
         let row = match record {
             Record::Revision(current) => {
-                let cluster = ClusterRow::detached(ClusterFormat::V3).row();
+                self.has_v3 = true;
+                let cluster = ClusterRow::detached(self.format).row();
                 self.deferred
                     .extend(cluster.map(|row| (ClusterRow::key(), row)));
                 Revisions {
@@ -277,7 +293,7 @@ impl RowBuilder {
             }
             Record::Kv { kv, node, by_v2 } => {
                 let row = self.add_kv(kv, node, by_v2).map_err(invalid)?;
-                return Ok(Some(self.hash_row(&key, row.encode())));
+                return Ok(Some(self.add_key(&key, &row)));
             }
             Record::TransientDirectory(node) => Row::Directory(DirectoryRow {
                 changed: self.add_node(node).map_err(invalid)?.0,
@@ -301,13 +317,13 @@ impl RowBuilder {
                 value,
             } => {
                 let (changed, lease) = self.add_node(node).map_err(invalid)?;
-                let row = Row::Key(KeyRow {
+                let row = Key::legacy(KeyRow {
                     changed,
                     version,
                     lease,
-                    value,
+                    value: self.add_value(value),
                 });
-                return Ok(Some(self.encode(&key, &row)));
+                return Ok(Some(self.add_key(&key, &row)));
             }
             Record::Directory { node, explicit } => {
                 let (changed, lease) = self.add_node(node).map_err(invalid)?;
@@ -341,7 +357,8 @@ impl RowBuilder {
         }
         // The restored TTLs were numbered from 1 to `self.leases`. A later TTL gets the v2 index of
         // its write as its number, so the index must be at least that high to avoid a collision.
-        let v2_index = self.index.max(self.leases);
+        // The same goes for large values.
+        let v2_index = self.index.max(self.leases).max(self.large_values);
         let head = |hash| {
             Row::Head(Arc::new(Head {
                 format: FORMAT,
@@ -383,7 +400,7 @@ impl RowBuilder {
                 // Unused: `Key::new` takes the version from `meta`.
                 version: 0,
                 lease,
-                value: kv.value,
+                value: self.add_value(kv.value),
             },
             meta,
             by_v2,
@@ -417,14 +434,33 @@ impl RowBuilder {
         ))
     }
 
-    fn encode(&mut self, key: &RowKey, row: &Row) -> EncodedRow {
-        self.hash_row(key, row.encode())
+    const fn scheme(&self) -> Scheme {
+        match self.has_v3 && self.format.0 >= ClusterFormat::V6.0 {
+            true => Scheme::Digests,
+            false => Scheme::Bytes,
+        }
     }
 
-    fn hash_row(&mut self, key: &RowKey, row: Vec<u8>) -> EncodedRow {
-        self.hash = self
-            .hash
-            .wrapping_add(hash_encoded(key, &row, &mut self.scratch));
+    /// Numbers the large values in the order of their keys. A key that v2 cannot name has no index
+    /// of its own, and in this order, one entry of a member's index of values covers many.
+    fn add_value(&mut self, value: Value) -> Stored {
+        if self.scheme() == Scheme::Bytes || value.len() < LARGE_VALUE_BYTES {
+            return Stored::unpacked(value, V2Index::ZERO);
+        }
+        self.large_values += 1;
+        Stored::new(value, V2Index(self.large_values), LARGE_VALUE_BYTES, false)
+    }
+
+    fn add_key(&mut self, name: &RowKey, key: &Key) -> (Vec<u8>, SplitRow) {
+        let (hash, _) = key.hash(name, self.scheme(), &mut self.scratch);
+        self.hash = self.hash.wrapping_add(hash);
+        (name.encode(), key.split())
+    }
+
+    fn encode(&mut self, key: &RowKey, row: &Row) -> EncodedRow {
+        let row = row.encode();
+        let hash = hash_encoded(key, &row, &mut self.scratch);
+        self.hash = self.hash.wrapping_add(hash);
         (key.encode(), row)
     }
 }
@@ -434,23 +470,39 @@ impl RowBuilder {
 /// # Errors
 /// The records do not describe a valid store.
 pub fn load(index: u64, records: impl IntoIterator<Item = Record>) -> Result<Store, LoadError> {
-    let (mut builder, mut records) = (Some(RowBuilder::new(index)), records.into_iter());
-    let (mut rest, mut outcome) = (Vec::new().into_iter(), Ok(()));
-    // The rows are produced one by one, so that the data is in memory only once: first the keys,
-    // then the `rest` from `finish`. A bad record ends them, and its error takes precedence.
-    let rows = core::iter::from_fn(|| {
-        while let Some(unfinished) = &mut builder {
-            match records.next().map(|record| unfinished.add(record)) {
-                Some(Ok(Some(row))) => return Some(row),
-                Some(Ok(None)) => {}
-                Some(Err(error)) => (builder, outcome) = (None, Err(error)),
-                None => rest = builder.take()?.finish().into_iter(),
-            }
-        }
-        rest.next()
-    });
-    let store = Store::load(rows);
-    outcome.and(store)
+    load_filing(index, ClusterFormat::V3, records, |value| Ok(value.clone()))
+}
+
+/// Like [`load`], but for [`RowBuilder::new`]'s `format_max`. `file` gets each large value, and
+/// returns it or its cold form.
+///
+/// # Errors
+/// The records do not describe a valid store, or `file` has failed.
+pub fn load_filing<E: From<LoadError>>(
+    index: u64,
+    format_max: ClusterFormat,
+    records: impl IntoIterator<Item = Record>,
+    mut file: impl FnMut(&Stored) -> Result<Stored, E>,
+) -> Result<Store, E> {
+    let mut builder = RowBuilder::new(index, format_max);
+    let (mut loader, mut scratch) = (Loader::default(), Vec::new());
+    // The rows are produced one by one, so that the data is in memory only once.
+    for record in records {
+        let Some((key, mut row)) = builder.add(record)? else {
+            continue;
+        };
+        let filed = row.take_key_value().as_ref().map(&mut file).transpose()?;
+        loader.add(DecodedRow::with_values(
+            &key,
+            &row.rest,
+            [filed, None],
+            &mut scratch,
+        )?)?;
+    }
+    for (key, row) in builder.finish() {
+        loader.add(DecodedRow::new(&key, &row, &mut scratch)?)?;
+    }
+    Ok(loader.finish()?)
 }
 
 const fn auth_row(enabled: bool) -> Row {

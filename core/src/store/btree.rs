@@ -118,6 +118,11 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         self.displaced
     }
 
+    /// Counts memory that the tree has given up without changing an entry's size.
+    pub(super) const fn displace(&mut self, bytes: u64) {
+        self.displaced += bytes;
+    }
+
     pub(super) fn get<Q: SortKey + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
@@ -209,6 +214,15 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         let (_, old) = entry?;
         self.displaced += old.byte_size();
         Some(old)
+    }
+
+    /// Replaces the value of an existing key by one of the same size. That displaces only the nodes
+    /// that it copies.
+    pub(super) fn swap(&mut self, key: K, value: V) {
+        let bytes = value.byte_size();
+        let old = self.insert(key, value);
+        assert_eq!(old.map(|it| it.byte_size()), Some(bytes), "another entry");
+        self.displaced -= bytes;
     }
 
     pub(super) fn remove<Q: SortKey + ?Sized>(&mut self, key: &Q) -> Option<V>

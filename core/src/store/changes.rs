@@ -12,7 +12,9 @@ use super::record::Record;
 use super::request::RequestKey;
 use super::reserved;
 use super::row::{self, Head, Row, RowKey};
-use super::tracker::ChangedRows;
+use super::tracker::{ChangedRows, Written};
+use super::value_source::{OlderViews, ValueSource};
+use super::valued::{SplitRow, Valued};
 use crate::ids::LogId;
 use crate::protocol::Value;
 
@@ -35,6 +37,8 @@ pub struct Changes {
     /// All retained slices, oldest first. Other slice files can be deleted once the rows are
     /// durable.
     pub slices: Vec<Arc<SliceInfo>>,
+    /// The views that may still read values which these changes replace.
+    pub older_views: OlderViews,
 }
 
 /// A closed history slice with its events.
@@ -49,21 +53,21 @@ pub struct ClosedSlice {
 }
 
 impl Changes {
+    /// Like [`split`](Self::split), but in canonical encoding.
+    ///
+    /// # Panics
+    /// If a value is cold.
+    pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> + '_ {
+        let source = ValueSource::default();
+        let join = move |row: SplitRow| row.join(&source).expect("no value is cold");
+        self.split().map(move |(key, row)| (key, row.map(&join)))
+    }
+
     /// Encodes the rows for the tables, sorted by key and without duplicates. `None` deletes a row.
     /// Encoding is lazy so that it can run outside the driver's event loop.
-    pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> + '_ {
-        let encode = |(key, row): (&RowKey, Option<&Row>)| {
-            // A key that is queued as the event that wrote it is stored as a key.
-            let row = row.map(|row| {
-                let key = if let Row::Event(event) = row {
-                    event.key_after()
-                } else {
-                    None
-                };
-                key.map_or_else(|| row.encode(), |key| key.encode())
-            });
-            (key.encode(), row)
-        };
+    pub fn split(&self) -> impl Iterator<Item = (Vec<u8>, Option<SplitRow>)> + '_ {
+        let encode =
+            |(key, row): (&RowKey, Option<&Written>)| (key.encode(), row.map(Written::split));
         // The rows of history events come in order too, from oldest to newest: deletions for
         // dropped slices (among `rows`), deletions for closed slices (`removed`), and the open
         // slice's new events (`added`).
@@ -73,7 +77,7 @@ impl Changes {
             .flat_map(|slice| &slice.events[..slice.stored]);
         let removed = removed.map(|event| (RowKey::Event(event.id()).encode(), None));
         let added = self.history.iter();
-        let added = added.map(|event| (RowKey::Event(event.id()).encode(), Some(event.encode())));
+        let added = added.map(|event| (RowKey::Event(event.id()).encode(), Some(event.split())));
         let (mut rows, mut events) = (self.rows.iter().peekable(), removed.chain(added));
         core::iter::from_fn(move || {
             // `RowKey::Auth` is the first key after those of history events.
@@ -82,7 +86,7 @@ impl Changes {
         })
     }
 
-    /// The most rows that [`encode`](Self::encode) yields: a measure of the work.
+    /// The most rows that [`split`](Self::split) yields: a measure of the work.
     #[must_use]
     pub fn len(&self) -> usize {
         let removed: usize = self.closed.iter().map(|slice| slice.stored).sum();
@@ -108,7 +112,10 @@ impl Store {
         }
         rows.write(RowKey::Head, Row::Head(Arc::new(self.head(self.hash()))));
         let (closed, history) = self.history.take();
+        let has_cold = self.has_cold_values();
+        (self.keyspace.all_mut().source).advance(has_cold, &mut self.older_views);
         Changes {
+            older_views: self.older_views.clone(),
             applied: self.applied,
             hash: self.hash(),
             rows,
@@ -147,29 +154,31 @@ impl Store {
             return None;
         };
         let key = self.keyspace.all().get(&reserved::unescape(&name)?)?;
-        Some(key.value.clone())
+        key.value.resident().ok()
     }
 
-    /// The values that the row with the encoded key `row_key` has now, if it is a key, a stored
-    /// response or an event of the open slice.
+    /// The resident values that the row with the encoded key `row_key` has now, if it is a key, a
+    /// stored response or an event of the open slice.
     #[must_use]
     pub fn values_of_row(&self, row_key: &[u8]) -> Vec<Value> {
-        let response = |id| self.requests.event(&id).map(|event| &**event);
-        let event = match RowKey::decode(row_key) {
+        let response = |id| {
+            let values = self.requests.event(&id).map(|event| event.values());
+            Vec::from_iter(values.into_iter().flatten().flatten().cloned())
+        };
+        match RowKey::decode(row_key) {
             Some(RowKey::Event(id)) => {
                 let rows = self.history.open_rows();
                 let position = rows.binary_search_by_key(&id, Record::id);
-                position.ok().and_then(|position| rows[position].shared())
+                let event = position.ok().and_then(|position| rows[position].shared());
+                let values = event.into_iter().flat_map(|event| event.values()).flatten();
+                values.filter_map(|value| value.resident().ok()).collect()
             }
             Some(RowKey::Opaque(id)) => response(RequestKey::Opaque(id)),
             Some(RowKey::Numbered(client, sequence)) => {
                 response(RequestKey::Numbered(client, sequence))
             }
-            _ => return Vec::from_iter(self.value_of_row(row_key)),
-        };
-        let nodes = event.map(|event| [Some(&event.node), event.previous.as_ref()]);
-        let nodes = nodes.into_iter().flatten().flatten();
-        nodes.filter_map(|node| node.value.clone()).collect()
+            _ => Vec::from_iter(self.value_of_row(row_key)),
+        }
     }
 
     /// The open history slice, while it has events that [lost their
@@ -204,25 +213,44 @@ impl Store {
     /// Recomputes the state hash from every row, in linear time. Meant for tests.
     #[must_use]
     pub fn recompute_hash(&self) -> u128 {
-        let mut scratch = Vec::new();
-        let mut hash = 0_u128;
-        for (key, row) in self.rows(0) {
-            hash = hash.wrapping_add(row::hash_encoded(&key, &row, &mut scratch));
+        let (scheme, mut scratch) = (self.tracker.scheme(), Vec::new());
+        let mut hashes = Vec::from_iter(self.history.slices().map(|slice| slice.hash));
+        for (key, row) in self.plain_rows(0) {
+            hashes.push(row::hash_and_size(&key, &row, &mut scratch).0);
         }
-        for slice in self.history.slices() {
-            hash = hash.wrapping_add(slice.hash);
+        for event in self.history.open_rows().iter().map(Record::event) {
+            hashes.push(event.hash(&RowKey::Event(event.id), scheme, &mut scratch).0);
         }
-        hash
+        for (name, key) in self.keyspace.key_rows() {
+            hashes.push(key.hash(&name, scheme, &mut scratch).0);
+        }
+        hashes.into_iter().fold(0, u128::wrapping_add)
     }
 
-    /// Encodes every row as a complete checkpoint would store it, sorted by key. The rows of
-    /// clients' keys, which are most of the data, are encoded one at a time.
+    /// Like [`split`](Self::split), but in canonical encoding. Meant for tests.
+    ///
+    /// # Panics
+    /// If a cold value cannot be read.
     pub fn encode(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + '_ {
-        let encode = |(key, row): (RowKey, Vec<u8>)| (key.encode(), row);
-        let mut others = Vec::from_iter(self.other_rows(self.hash()).map(encode));
-        others.sort();
+        let join = |row: SplitRow| row.join(self.source()).expect("the value is readable");
+        self.split().map(move |(key, row)| (key, join(row)))
+    }
+
+    /// Encodes every row as a complete checkpoint would store it, sorted by key. That omits lost
+    /// events and those of closed slices. The rows of clients' keys, which are most of the data,
+    /// are encoded one at a time.
+    pub fn split(&self) -> impl Iterator<Item = (Vec<u8>, SplitRow)> + '_ {
+        let plain = self.plain_rows(self.hash());
+        let mut others =
+            Vec::from_iter(plain.map(|(key, row)| (key.encode(), row.encode().into())));
+        let events = self.history.open_rows().iter();
+        others.extend(events.map(|it| (RowKey::Event(it.id()).encode(), it.split())));
+        others.sort_by(|a, b| a.0.cmp(&b.0));
         let mut others = others.into_iter().peekable();
-        let mut keys = self.key_rows().map(encode).peekable();
+        let keys = self.keyspace.key_rows();
+        let mut keys = keys
+            .map(|(name, key)| (name.encode(), key.split()))
+            .peekable();
         core::iter::from_fn(move || {
             let key = keys.next_if(|key| others.peek().is_none_or(|other| key.0 < other.0));
             key.or_else(|| others.next())
@@ -240,17 +268,8 @@ impl Store {
         }
     }
 
-    /// All rows except lost events and those of closed slices, with `hash` as the state hash in the
-    /// head row.
-    pub(super) fn rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
-        self.other_rows(hash).chain(self.key_rows())
-    }
-
-    fn key_rows(&self) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
-        (self.keyspace.key_rows()).map(|(name, key)| (name, key.encode()))
-    }
-
-    fn other_rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
+    /// All rows except keys and events, with `hash` as the state hash in the head row.
+    fn plain_rows(&self, hash: u128) -> impl Iterator<Item = (RowKey, Row)> + '_ {
         let once = [
             (RowKey::Head, Row::Head(Arc::new(self.head(hash)))),
             (RowKey::Settings, Row::Settings(self.settings.clone())),
@@ -263,8 +282,6 @@ impl Store {
         let members = members.map(|(id, row)| (RowKey::Member(*id), Row::Member(row.clone())));
         let slices = self.history.slices();
         let slices = slices.map(|info| (RowKey::Slice(info.id), Row::Slice(info.clone())));
-        let events = self.history.open_rows().iter();
-        let events = events.map(|event| (RowKey::Event(event.id()), event.encode()));
         once.into_iter()
             .chain(members)
             .chain(self.cluster.row().map(|row| (ClusterRow::key(), row)))
@@ -278,7 +295,6 @@ impl Store {
             .chain(self.requests.rows())
             .chain(slices)
             .chain(self.auth.rows())
-            .map(|(key, row)| (key, row.encode()))
-            .chain(events)
+            .chain(self.capacity_rows())
     }
 }

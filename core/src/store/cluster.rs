@@ -8,6 +8,7 @@ use core::mem;
 
 use serde::{Deserialize, Serialize};
 
+use super::valued::Scheme;
 use super::{KeyRow, Row, RowKey, Store, SystemTable, reserved};
 use crate::encoding;
 use crate::ids::LogId;
@@ -38,6 +39,10 @@ impl ClusterRow {
         }
     }
 
+    pub(super) const fn format(&self) -> ClusterFormat {
+        self.format
+    }
+
     pub(super) fn key() -> RowKey {
         SystemTable::Cluster.key(&[])
     }
@@ -46,6 +51,18 @@ impl ClusterRow {
     pub(super) fn row(&self) -> Option<Row> {
         (*self != Self::default()).then(|| reserved::row(self))
     }
+}
+
+/// The cluster format of saved rows. `first_after` returns the first row after an encoded key.
+pub fn saved_format<R: AsRef<[u8]>>(
+    first_after: impl FnOnce(&[u8]) -> Option<(R, R)>,
+) -> ClusterFormat {
+    let key = ClusterRow::key().encode();
+    let found = first_after(&key[..key.len() - 1]).filter(|it| *it.0.as_ref() == key);
+    let row = found.and_then(|(_, row)| postcard::from_bytes(row.as_ref()).ok());
+    // Loading reports a malformed row.
+    let decoded = row.and_then(|row| ClusterRow::decode(&row));
+    decoded.unwrap_or_default().format
 }
 
 impl Store {
@@ -77,10 +94,19 @@ impl Store {
         if self.cluster.format >= ClusterFormat::V3 && !self.has_v3() {
             self.activate_v3();
         }
+        if Scheme::of(self.cluster.format) != self.tracker.scheme() {
+            // All records of a slice have the same scheme.
+            self.finish_backlog();
+            (self.history).close(&mut self.tracker, self.v2_index, id.index);
+            self.tracker.switch_to_digests();
+        }
         self.finish();
     }
 
     /// Applies an entry of any kind. Returns the outcome of a v3 request that was not refused.
+    ///
+    /// # Panics
+    /// As [`apply`](Self::apply).
     pub fn replay(&mut self, entry: &Entry) -> Option<super::v3::Outcome> {
         let Entry { id, stamp, .. } = *entry;
         match &entry.payload {
@@ -115,6 +141,7 @@ impl Store {
         let (old, new) = (Row::Configuration(old), Row::Configuration(new));
         self.tracker
             .change(RowKey::Configuration, Some(old), Some(new));
+        self.retain_capacities();
     }
 
     pub(super) fn replace_cluster(&mut self, new: ClusterRow) {

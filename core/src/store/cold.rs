@@ -20,7 +20,7 @@ use crate::ids::WatchId;
 use crate::time::{Duration, Instant};
 
 /// The limit in bytes is this much for each slot, which is twice the usual size of a slice.
-const SLOT_BYTES: usize = 16 << 20;
+pub(super) const SLOT_BYTES: usize = 16 << 20;
 
 /// The most recent slice may exceed the limit for this long after its use. Its watch may only be
 /// waiting for credit, and would otherwise read it again for each batch. The same goes for a slice
@@ -311,10 +311,10 @@ mod tests {
             cold.read(slice(1), watch(1), &KeyRange::all(), true)
                 .is_some()
         );
-        assert_eq!((cold.next_to_load(), cold.take_excess(start)), (None, None));
+        assert!(cold.next_to_load().is_none() && cold.take_excess(start).is_none());
         cold.leave(slice(1), watch(1));
         assert_eq!(cold.next_to_load(), Some(slice(2)));
-        assert_eq!(cold.take_excess(start), None);
+        assert!(cold.take_excess(start).is_none());
         assert_eq!(cold.deadline(), Some(start + LINGER));
         assert!(cold.take_excess(start + LINGER).is_some());
     }

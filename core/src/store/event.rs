@@ -3,21 +3,25 @@
 //! Both APIs share them, so some are invisible to v2, as their `Audience` says. "Index" means the
 //! v2 index.
 
-use alloc::sync::Arc;
+use alloc::vec::Vec;
 use core::fmt;
 use core::num::NonZeroUsize;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
+use super::stored::Stored;
 use super::tag::RevisionTag;
+use super::valued::Valued;
+use crate::encoding;
 use crate::ids::{ChangeId, LeaseId};
 use crate::protocol::{Path, Value};
 use crate::time::{ClusterTime, Duration};
 
 /// A change to one key or directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "RawEvent")]
-pub struct Event {
+///
+/// Clients get its values as [`Value`]s. History has them as [`Stored`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Event<V = Value> {
     /// Its position in history.
     pub id: ChangeId,
     /// The cluster time of its log entry.
@@ -30,9 +34,9 @@ pub struct Event {
     pub path: Path,
     /// The node after the change. After a removal, only `created`, `modified` and whether it was a
     /// directory are meaningful.
-    pub node: NodeState,
+    pub node: NodeState<V>,
     /// The node before the change, if it existed.
-    pub previous: Option<NodeState>,
+    pub previous: Option<NodeState<V>>,
 }
 
 /// An [`Event`] whose values are borrowed from its encoding.
@@ -65,10 +69,9 @@ struct RawEvent {
     previous: Option<NodeState>,
 }
 
-impl TryFrom<RawEvent> for Event {
-    type Error = &'static str;
-
-    fn try_from(row: RawEvent) -> Result<Self, Self::Error> {
+impl<'de> Deserialize<'de> for Event {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let row = RawEvent::deserialize(deserializer)?;
         // A v3 key need not be a valid v2 path. Skip the check only for a record that has v3 data
         // and that v2 does not deliver.
         let is_v3_only = matches!(
@@ -77,7 +80,9 @@ impl TryFrom<RawEvent> for Event {
         );
         let path = match is_v3_only && !row.path.is_empty() {
             true => Path::unchecked(row.path),
-            false => Path::from_key(row.path).ok_or("not a clean path")?,
+            false => {
+                Path::from_key(row.path).ok_or_else(|| de::Error::custom("not a clean path"))?
+            }
         };
         Ok(Self {
             id: row.id,
@@ -91,22 +96,54 @@ impl TryFrom<RawEvent> for Event {
     }
 }
 
-impl Event {
+impl<V> Event<V> {
+    /// Its value and its previous value.
+    pub fn values(&self) -> [Option<&V>; 2] {
+        [self.node.value.as_ref(), self.previous_value()]
+    }
+
+    pub(super) fn values_mut(&mut self) -> [Option<&mut V>; 2] {
+        let previous = self.previous.as_mut().and_then(|node| node.value.as_mut());
+        [self.node.value.as_mut(), previous]
+    }
+
+    pub(super) fn previous_value(&self) -> Option<&V> {
+        self.previous.as_ref()?.value.as_ref()
+    }
+
+    pub(super) fn try_map<W, E>(
+        &self,
+        mut convert: impl FnMut(&V) -> Result<W, E>,
+    ) -> Result<Event<W>, E> {
+        let previous = self.previous.as_ref();
+        Ok(Event {
+            id: self.id,
+            at: self.at,
+            action: self.action,
+            audience: self.audience,
+            path: self.path.clone(),
+            node: self.node.try_map(&mut convert)?,
+            previous: previous.map(|it| it.try_map(convert)).transpose()?,
+        })
+    }
+}
+
+impl Event<Stored> {
     pub(super) fn removal(
         id: ChangeId,
         at: ClusterTime,
         action: Action,
         audience: Audience,
         path: Path,
-        previous: NodeState,
-    ) -> Arc<Self> {
+        previous: NodeState<Stored>,
+    ) -> Self {
         let node = NodeState {
-            value: previous.value.as_ref().map(|_| Value::default()),
+            value: previous.value.as_ref().map(|_| Stored::default()),
             created: previous.created,
             modified: id,
             lease: None,
         };
-        Arc::new(Self {
+        Self {
             id,
             at,
             action,
@@ -114,7 +151,51 @@ impl Event {
             path,
             node,
             previous: Some(previous),
-        })
+        }
+    }
+
+    /// Decodes an event, or returns `None` if it is malformed. `filed` replaces its value and its
+    /// previous value, where a packed row has left them out.
+    #[must_use]
+    pub fn decode(bytes: &[u8], filed: [Option<Stored>; 2]) -> Option<Self> {
+        Some(encoding::take::<Event>(bytes).ok()?.into_stored(filed))
+    }
+
+    /// The bytes of its path, its value and the previous value, whether or not they are cold.
+    #[must_use]
+    pub fn payload_bytes(&self) -> usize {
+        let values = self.values().into_iter().flatten();
+        self.path.len() + values.map(Stored::len).sum::<usize>()
+    }
+}
+
+impl Valued for Event<Stored> {
+    fn encode_with(&self, row: &mut Vec<u8>, mut value: impl FnMut(&Stored, &mut Vec<u8>)) {
+        // postcard encodes an `Option` as a `bool`, followed by its content.
+        let mut encode_node = |node: &NodeState<Stored>, row: &mut Vec<u8>| {
+            row.push(node.value.is_some().into());
+            node.value.iter().for_each(|it| value(it, row));
+            encoding::put(row, &(node.created, node.modified, node.lease));
+        };
+        let start = (self.id, self.at, self.action, &self.audience, &self.path);
+        encoding::put(row, &start);
+        encode_node(&self.node, row);
+        row.push(self.previous.is_some().into());
+        self.previous.iter().for_each(|it| encode_node(it, row));
+    }
+}
+
+impl Event {
+    pub(super) fn into_stored(self, [value, previous]: [Option<Stored>; 2]) -> Event<Stored> {
+        Event {
+            id: self.id,
+            at: self.at,
+            action: self.action,
+            audience: self.audience,
+            path: self.path,
+            node: self.node.into_stored(value),
+            previous: self.previous.map(|node| node.into_stored(previous)),
+        }
     }
 
     /// The bytes of its path, its value and the previous value.
@@ -128,10 +209,6 @@ impl Event {
     #[must_use]
     pub fn credits(&self, credit_bytes: Option<NonZeroUsize>) -> u32 {
         credits(self.payload_bytes(), credit_bytes)
-    }
-
-    pub(super) fn id_in(bytes: &[u8]) -> Option<ChangeId> {
-        postcard::take_from_bytes(bytes).ok().map(|(id, _)| id)
     }
 }
 
@@ -189,9 +266,9 @@ pub enum Audience {
 
 /// The state of a key or directory at one point in history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeState {
+pub struct NodeState<V = Value> {
     /// The value of a key, `None` for a directory. Empty after a removal of a key.
-    pub value: Option<Value>,
+    pub value: Option<V>,
     /// The change that created the node.
     pub created: ChangeId,
     /// The change that last modified it.
@@ -210,6 +287,30 @@ pub(super) struct NodeStateRef<'a> {
 }
 
 impl NodeState {
+    fn into_stored(self, filed: Option<Stored>) -> NodeState<Stored> {
+        let unpacked = |value| Stored::unpacked(value, self.modified.revision);
+        NodeState {
+            value: self.value.map(|it| filed.unwrap_or_else(|| unpacked(it))),
+            created: self.created,
+            modified: self.modified,
+            lease: self.lease,
+        }
+    }
+}
+
+impl<V> NodeState<V> {
+    pub(super) fn try_map<W, E>(
+        &self,
+        convert: impl FnOnce(&V) -> Result<W, E>,
+    ) -> Result<NodeState<W>, E> {
+        Ok(NodeState {
+            value: self.value.as_ref().map(convert).transpose()?,
+            created: self.created,
+            modified: self.modified,
+            lease: self.lease,
+        })
+    }
+
     /// Whether this is a directory.
     #[must_use]
     pub const fn is_directory(&self) -> bool {

@@ -15,6 +15,7 @@ mod cut;
 mod lost;
 mod reader;
 mod revisions;
+mod sum;
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -27,14 +28,15 @@ use serde::{Deserialize, Serialize};
 pub(super) use cut::Cut;
 use lost::LostRows;
 pub(super) use lost::UNHASHED;
+pub use reader::SliceReader;
 pub(super) use reader::WholeSlices;
-pub use reader::{Outline, SliceReader};
 pub(super) use revisions::{Segment, SegmentRows};
+pub use sum::SliceSum;
 
 use super::changes::ClosedSlice;
-use super::event::{Audience, Event};
+use super::event::Audience;
 use super::record::Record;
-use super::row::{Row, RowKey, hash_encoded};
+use super::row::{Row, RowKey};
 use super::tracker::ChangeTracker;
 use crate::ids::{ChangeId, Index, LogId, V2Index, V3Revision};
 use crate::protocol::{Settings, below};
@@ -77,61 +79,10 @@ pub struct SliceInfo {
 }
 
 impl SliceInfo {
-    /// Verifies `events` against this metadata. It encodes every event, so call it on the thread
-    /// that loads the slice, not in the driver's event loop.
-    #[must_use]
-    pub fn describes(&self, events: &[Record]) -> bool {
-        self.adds_up_to(&SliceSum::of(events.iter().map(Record::encode)))
-    }
-
-    /// Whether `sum` matches this metadata.
-    #[must_use]
-    pub fn adds_up_to(&self, sum: &SliceSum) -> bool {
-        sum.ends == Some((self.id, self.last)) && sum.rows == self.rows && sum.hash == self.hash
-    }
-
     pub(super) fn has_expected_bounds(&self, events: &[Record]) -> bool {
         events.first().map(Record::id) == Some(self.id)
             && events.last().map(Record::id) == Some(self.last)
             && events.len() as u64 == self.rows
-    }
-}
-
-/// A digest of a slice's records, for verifying them against a `SliceInfo`.
-#[derive(Clone, Debug, Default)]
-pub struct SliceSum {
-    scratch: Vec<u8>,
-    ends: Option<(ChangeId, ChangeId)>,
-    rows: u64,
-    hash: u128,
-}
-
-impl SliceSum {
-    /// Computes the digest of canonically encoded records.
-    #[must_use]
-    pub fn of(records: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {
-        let mut sum = Self::default();
-        records.into_iter().for_each(|it| sum.add(it.as_ref()));
-        sum
-    }
-
-    /// Frees the buffer that adding records needs.
-    #[must_use]
-    pub fn finish(self) -> Self {
-        let scratch = Vec::new();
-        Self { scratch, ..self }
-    }
-
-    /// Adds the next record. Only its ID is decoded, because the hash verifies the rest.
-    pub fn add(&mut self, record: &[u8]) {
-        self.rows += 1;
-        // A record without an ID is missing from the hash, so the sum matches no slice.
-        if let Some(id) = Event::id_in(record) {
-            let row_hash = hash_encoded(&RowKey::Event(id), record, &mut self.scratch);
-            let (first, _) = self.ends.unwrap_or((id, id));
-            self.ends = Some((first, id));
-            self.hash = self.hash.wrapping_add(row_hash);
-        }
     }
 }
 
@@ -204,6 +155,7 @@ struct Open {
     hash: u128,
     /// Records from here on have not been taken by a checkpoint.
     first_unsaved: usize,
+    has_cold_values: bool,
     /// Records below here may be in the tables on disk.
     stored: usize,
 }
@@ -376,6 +328,7 @@ impl History {
         }
         self.open.hash = self.open.hash.wrapping_add(hash);
         self.open.bytes += bytes;
+        self.open.has_cold_values |= event.cold_values() != [None; 2];
         self.open.events.push(event);
     }
 
@@ -568,6 +521,10 @@ impl History {
         &self.open.events
     }
 
+    pub(super) const fn has_cold_open_records(&self) -> bool {
+        self.open.has_cold_values
+    }
+
     pub(super) const fn open_bytes(&self) -> u64 {
         self.open.bytes
     }
@@ -578,7 +535,7 @@ impl History {
 
     /// Closes the open slice, if it has records. It ends at the v2 index `last_index`, in the entry
     /// `at`.
-    fn close(&mut self, tracker: &mut ChangeTracker, last_index: V2Index, at: Index) {
+    pub(super) fn close(&mut self, tracker: &mut ChangeTracker, last_index: V2Index, at: Index) {
         let Some((first, last)) = self.open.first().zip(self.open.last()) else {
             return;
         };
@@ -605,8 +562,9 @@ impl History {
                 tracker.erase(RowKey::Event(row.id()));
             }
         }
-        // Free the parts first, or the records would briefly be listed three times.
-        drop(open.parts);
+        if let Some(garbage) = &mut self.garbage {
+            garbage.extend(open.parts.into_iter().filter_map(Segment::into_hot));
+        }
         let slice = Closed {
             info,
             revision: last.revision,

@@ -9,8 +9,11 @@ use core::ops::Range;
 use super::btree::{BTree, ByteSize};
 use super::event::NodeState;
 use super::keyspace::{Changed, KeyRow, NODE_OVERHEAD};
+use super::stored::Stored;
 use super::tag::Meta;
-use super::v3::{KeyRange, KeyValue};
+use super::v3::KeyRange;
+use super::value_source::ValueSource;
+use super::valued::Valued;
 use super::{Path, Value};
 use crate::encoding;
 use crate::ids::{ChangeId, LeaseId, V2Index, V3Revision};
@@ -26,7 +29,7 @@ pub(super) enum Origin {
 
 #[derive(Clone, Debug)]
 pub(super) struct Key {
-    pub(super) value: Value,
+    pub(super) value: Stored,
     pub(super) origin: Origin,
     created: V2Index,
     modified: V2Index,
@@ -36,15 +39,15 @@ pub(super) struct Key {
     /// The ID of its v2 TTL if `has_ttl`, otherwise of its v3 lease.
     lease: i64,
     has_ttl: bool,
-    /// Whether `value` is a locator. Only a key that was restored from history can have one.
-    pub(super) has_locator: bool,
+    /// Whether a read of the past has restored it from history, with which its value can vanish.
+    pub(super) is_from_history: bool,
 }
 
 // This size determines the resident memory of a large store.
 const _: () = assert!(size_of::<Key>() <= 72);
 
 impl Key {
-    pub(super) fn legacy(row: KeyRow) -> Self {
+    pub(super) fn legacy(row: KeyRow<Stored>) -> Self {
         let (created, modified) = (
             row.changed.created().revision,
             row.changed.modified().revision,
@@ -59,13 +62,13 @@ impl Key {
             version: row.version.cast_signed(),
             lease: row.lease.map_or(0, |id| id.get().cast_signed()),
             has_ttl: row.lease.is_some(),
-            has_locator: false,
+            is_from_history: false,
         }
     }
 
     /// A key with the v3 fields `meta`, whose version replaces that of `row`. `by_v2` is whether
     /// its last write came through v2.
-    pub(super) fn new(row: KeyRow, meta: Meta, by_v2: bool) -> Self {
+    pub(super) fn new(row: KeyRow<Stored>, meta: Meta, by_v2: bool) -> Self {
         let key = Self::legacy(row);
         Self {
             origin: if by_v2 { Origin::V2 } else { Origin::V3 },
@@ -78,7 +81,7 @@ impl Key {
     }
 
     /// The key that `node` describes, which is an event's state before or after its change.
-    pub(super) fn from_node(node: &NodeState, meta: Meta, by_v2: bool) -> Self {
+    pub(super) fn from_node(node: &NodeState<Stored>, meta: Meta, by_v2: bool) -> Self {
         let row = KeyRow {
             changed: Changed::new(node.created, node.modified),
             version: 0,
@@ -88,8 +91,10 @@ impl Key {
         Self::new(row, meta, by_v2)
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+    /// `filed` replaces the value, if a packed row has left that out.
+    pub(super) fn decode(bytes: &[u8], filed: Option<Stored>) -> Option<Self> {
         let (row, rest): (KeyRow, _) = postcard::take_from_bytes(bytes).ok()?;
+        let row = row.into_stored(filed);
         // A `Key` does not keep `sub`, and loading verifies the state hash by encoding the `Key`
         // again. The hash would therefore not reveal a corrupt `sub`, so it is checked here.
         if row.changed.created().sub != 0 || row.changed.modified().sub != 0 {
@@ -114,44 +119,6 @@ impl Key {
             },
             by_v2,
         ))
-    }
-
-    pub(super) fn encode_into(&self, bytes: &mut Vec<u8>) {
-        encoding::put(
-            bytes,
-            &(
-                self.changed(),
-                self.version.cast_unsigned(),
-                self.ttl(),
-                &self.value,
-            ),
-        );
-        if self.origin != Origin::Legacy {
-            let by_v2 = self.origin == Origin::V2;
-            encoding::put(
-                bytes,
-                &(self.create_revision, self.mod_revision, self.lease(), by_v2),
-            );
-        }
-    }
-
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.value.len() + 48);
-        self.encode_into(&mut bytes);
-        bytes
-    }
-
-    pub(super) fn to_row(&self) -> KeyRow {
-        KeyRow {
-            changed: self.changed(),
-            version: self.version.cast_unsigned(),
-            lease: self.ttl().and_then(|id| NonZeroU64::new(id.0)),
-            value: self.value.clone(),
-        }
-    }
-
-    pub(super) fn to_kv(&self, name: &Value) -> KeyValue {
-        self.meta().to_kv(name.clone(), self.value.clone())
     }
 
     pub(super) const fn changed(&self) -> Changed {
@@ -179,9 +146,22 @@ impl Key {
     }
 }
 
+impl Valued for Key {
+    fn encode_with(&self, row: &mut Vec<u8>, mut value: impl FnMut(&Stored, &mut Vec<u8>)) {
+        let start = (self.changed(), self.version.cast_unsigned(), self.ttl());
+        encoding::put(row, &start);
+        value(&self.value, row);
+        if self.origin != Origin::Legacy {
+            let by_v2 = self.origin == Origin::V2;
+            let end = (self.create_revision, self.mod_revision, self.lease(), by_v2);
+            encoding::put(row, &end);
+        }
+    }
+}
+
 impl ByteSize for Key {
     fn byte_size(&self) -> u64 {
-        NODE_OVERHEAD + self.value.byte_size()
+        NODE_OVERHEAD + self.value.len() as u64
     }
 }
 
@@ -193,6 +173,7 @@ impl ByteSize for Key {
 pub(super) struct Keys {
     pub(super) paths: BTree<Value, Key>,
     pub(super) others: BTree<Value, Key>,
+    pub(super) source: ValueSource,
 }
 
 impl Keys {

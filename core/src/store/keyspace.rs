@@ -4,25 +4,29 @@
 //! directories. Those that v3 creates are *transient*: they are removed with their last child. A
 //! key is *shadowed*, which hides it from v2, while a directory has the same path.
 
+mod range;
 mod restore;
 
 use alloc::boxed::Box;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::num::NonZeroU64;
 use core::ops::Range;
 
+pub(super) use range::DetachedRange;
 pub(super) use restore::LoadedKeys;
 use serde::{Deserialize, Serialize};
 
 use super::btree::{BTree, ByteSize, Detached, SortKey};
-use super::event::{Event, NodeState};
+use super::event::NodeState;
 use super::key::{Key, Keys, Origin};
 use super::lease::LeaseTable;
+use super::record::Record;
 use super::reserved;
+use super::residency::Footprint;
 use super::row::{Row, RowKey};
+use super::stored::Stored;
 use super::tag::Meta;
-use super::tracker::ChangeTracker;
+use super::tracker::{ChangeTracker, Written};
 use super::v3::{KeyRange, SharedLease, SharedLeases};
 use crate::ids::{ChangeId, LeaseId, V2Index};
 use crate::protocol::{Path, Refusal, Value};
@@ -73,7 +77,7 @@ impl Changed {
 
 /// The row of a live key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyRow {
+pub struct KeyRow<V = Value> {
     /// When it was created and last modified.
     pub changed: Changed,
     /// The number of writes since its creation, from 1.
@@ -81,7 +85,20 @@ pub struct KeyRow {
     /// The ID of its v2 TTL. It is never zero, so the `Option` takes no extra space.
     pub lease: Option<NonZeroU64>,
     /// Its value.
-    pub value: Value,
+    pub value: V,
+}
+
+impl KeyRow {
+    /// `filed` replaces the value, if it is in the value files.
+    pub(super) fn into_stored(self, filed: Option<Stored>) -> KeyRow<Stored> {
+        let written = self.changed.modified;
+        KeyRow {
+            changed: self.changed,
+            version: self.version,
+            lease: self.lease,
+            value: filed.unwrap_or_else(|| Stored::unpacked(self.value, written)),
+        }
+    }
 }
 
 /// A [`KeyRow`] whose value is borrowed from its encoding.
@@ -184,6 +201,8 @@ impl ByteSize for DirectoryRow {
 pub(super) struct Descendants {
     keys: Detached<Value, Key>,
     directories: Detached<Value, DirectoryRow>,
+    /// Only kept to be freed in steps.
+    irregular: Detached<Value, ()>,
 }
 
 impl Descendants {
@@ -209,6 +228,7 @@ impl Iterator for Descendants {
             let (key, row) = self.directories.next()?;
             (key, RemovedNode::Directory(row))
         };
+        self.irregular.next();
         let path = Path::from_key(key).expect("the keyspace holds clean paths");
         Some((path, taken))
     }
@@ -217,13 +237,16 @@ impl Iterator for Descendants {
 /// Keys, directories and v3 leases. Cloning costs O(1).
 ///
 /// Invariants: the root is a directory; the parent of every node with a path is a directory, whose
-/// `children` counts them; only transient directories are below a transient one. A directory
-/// shadows a key with the same path.
+/// `children` counts them once there is no backlog; only transient directories are below a
+/// transient one. A directory shadows a key with the same path.
 #[derive(Clone, Debug)]
 pub(super) struct Keyspace {
     keys: Keys,
     pub(super) leases: SharedLeases,
     directories: BTree<Value, DirectoryRow>,
+    /// The permanent directories and the shadowed keys. A range without any can be detached.
+    irregular: BTree<Value, ()>,
+    pub(super) footprint: Footprint,
 }
 
 impl Keyspace {
@@ -232,6 +255,8 @@ impl Keyspace {
             keys: Keys::default(),
             leases: SharedLeases::default(),
             directories: BTree::default(),
+            irregular: BTree::default(),
+            footprint: Footprint::default(),
         };
         let root = DirectoryRow {
             changed: Changed::new(ChangeId::ZERO, ChangeId::ZERO),
@@ -245,18 +270,26 @@ impl Keyspace {
 
     /// Writes a key before cluster format 3, creating its missing parents.
     pub(super) fn put_key(&mut self, tracker: &mut ChangeTracker, path: &Path, row: KeyRow) {
-        self.insert_key(tracker, path, true, Key::legacy(row.clone()), Row::Key(row));
+        let key = Key::legacy(row.clone().into_stored(None));
+        self.insert_key(tracker, path, true, key, Written::Row(Row::Key(row)));
     }
 
     /// Writes the key that a history record with v3 fields describes, creating its missing parents.
     pub(super) fn put_versioned(
         &mut self,
         tracker: &mut ChangeTracker,
-        row: &Arc<Event>,
+        record: &Record,
         is_path: bool,
     ) {
+        let row = record.event();
         let key = row.key_after().expect("the row is tagged");
-        self.insert_key(tracker, &row.path, is_path, key, Row::Event(row.clone()));
+        self.insert_key(
+            tracker,
+            &row.path,
+            is_path,
+            key,
+            Written::Key(record.clone()),
+        );
     }
 
     fn insert_key(
@@ -265,15 +298,22 @@ impl Keyspace {
         path: &Path,
         is_path: bool,
         key: Key,
-        saved: Row,
+        saved: Written,
     ) {
         let name = reserved::escape(path.as_key());
         let (id, lease, origin) = (key.changed().modified(), key.lease(), key.origin);
         tracker.add_key(&name, &key);
+        self.footprint.add(path, &key);
         let old = self.keys.tree(is_path).insert(path.as_key().clone(), key);
         match &old {
-            Some(old) => tracker.subtract_key(&name, old),
-            None if is_path => self.count_new_child(tracker, path, id, origin == Origin::V3),
+            Some(old) => {
+                tracker.subtract_key(&name, old);
+                self.footprint.subtract(path, old);
+            }
+            None if is_path => {
+                self.count_new_child(tracker, path, id, origin == Origin::V3);
+                self.reindex(path.as_key());
+            }
             None => {}
         }
         tracker.save(name, saved);
@@ -298,7 +338,9 @@ impl Keyspace {
             .expect("the key exists");
         if is_path {
             self.uncount_child(tracker, path);
+            self.reindex(path.as_key());
         }
+        self.footprint.subtract(path, &key);
         self.leases.detach(path.as_key(), key.lease());
         let name = reserved::escape(path.as_key());
         tracker.subtract_key(&name, &key);
@@ -333,12 +375,16 @@ impl Keyspace {
         self.uncount_child(tracker, path);
         let key = path.as_key().clone();
         let row = self.directories.remove(&key).expect("the node exists");
+        self.irregular.remove(&key);
+        let below = ranks_below(&self.irregular, path);
+        let irregular = self.irregular.detach(below);
         tracker.change(
             RowKey::Directory(key),
             Some(Row::Directory(row.clone())),
             None,
         );
-        let descendants = (row.children > 0).then(|| Descendants {
+        let descendants = self.has_children(path, &row).then(|| Descendants {
+            irregular,
             keys: self.keys.paths.detach(ranks_below(&self.keys.paths, path)),
             directories: self
                 .directories
@@ -358,7 +404,8 @@ impl Keyspace {
         let name = path.as_key();
         let (is_recreated, key) = match taken {
             RemovedNode::Key(row) => {
-                let (key, live) = (RowKey::Key(name.clone()), self.keys.paths.get(name));
+                let (key, live) = (reserved::escape(name), self.keys.get(name));
+                self.footprint.subtract(name, &row);
                 tracker.subtract_key(&key, &row);
                 self.leases
                     .reattach(name, row.lease(), live.map_or(0, Key::lease));
@@ -413,7 +460,7 @@ impl Keyspace {
         })
     }
 
-    pub(super) fn state(&self, found: NodeRef<'_>, ttls: &LeaseTable) -> NodeState {
+    pub(super) fn state(&self, found: NodeRef<'_>, ttls: &LeaseTable) -> NodeState<Stored> {
         let mut node = ttls.state(found);
         if let NodeRef::Key(key) = found
             && key.lease() != 0
@@ -425,6 +472,10 @@ impl Keyspace {
 
     pub(super) fn is_directory(&self, path: &[u8]) -> bool {
         self.directories.contains_key(path)
+    }
+
+    pub(super) const fn all_mut(&mut self) -> &mut Keys {
+        &mut self.keys
     }
 
     pub(super) const fn all(&self) -> &Keys {
@@ -520,9 +571,37 @@ impl Keyspace {
         self.write_directory(tracker, parent.as_key(), row);
     }
 
+    /// Updates `irregular` after a node at `name` has appeared, vanished or become permanent.
+    fn reindex(&mut self, name: &Value) {
+        let Some(row) = self.directories.get(name) else {
+            return;
+        };
+        if row.is_transient() && !self.keys.paths.contains_key(name) {
+            self.irregular.remove(name);
+        } else {
+            self.irregular.insert(name.clone(), ());
+        }
+    }
+
+    /// Whether the directory at `path` has any child. Its `row` still counts the children that a
+    /// range delete has detached, until the backlog reaches them.
+    pub(super) fn has_children(&self, path: &Path, row: &DirectoryRow) -> bool {
+        row.children > 0
+            && (self.footprint.keys == self.key_count()
+                || !ranks_below(&self.keys.paths, path).is_empty()
+                || !ranks_below(&self.directories, path).is_empty())
+    }
+
     fn write_directory(&mut self, tracker: &mut ChangeTracker, key: &Value, row: DirectoryRow) {
         let new = Row::Directory(row.clone());
+        let is_transient = row.is_transient();
         let old = self.directories.insert(key.clone(), row);
+        if old
+            .as_ref()
+            .is_none_or(|old| old.is_transient() != is_transient)
+        {
+            self.reindex(key);
+        }
         tracker.change(
             RowKey::Directory(key.clone()),
             old.map(Row::Directory),

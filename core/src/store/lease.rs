@@ -12,6 +12,7 @@ use super::btree::{BTree, ByteSize, SortKey};
 use super::event::{Lease, NodeState};
 use super::keyspace::{Keyspace, NodeRef};
 use super::row::{Row, RowKey};
+use super::stored::Stored;
 use super::tracker::ChangeTracker;
 use crate::ids::{ChangeId, LeaseId};
 use crate::protocol::Path;
@@ -54,7 +55,7 @@ impl LeaseTable {
         }
     }
 
-    pub(super) fn state(&self, found: NodeRef<'_>) -> NodeState {
+    pub(super) fn state(&self, found: NodeRef<'_>) -> NodeState<Stored> {
         NodeState {
             value: match found {
                 NodeRef::Key(row) => Some(row.value.clone()),

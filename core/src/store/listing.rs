@@ -12,14 +12,16 @@ use super::event::NodeState;
 use super::keyspace::{NodeRef, ranks_below};
 use super::query::Tree;
 use super::snapshot::Snapshot;
+use super::{StoreError, Stored, Unreadable};
 use crate::protocol::Path;
 
 /// The nodes below a directory in pre-order, siblings sorted by name, without hidden nodes.
-/// Later writes to the store do not affect it.
+/// Later writes to the store do not affect it. Advancing it blocks for cold values.
 #[derive(Clone, Debug)]
 pub struct Listing {
     snapshot: Snapshot,
     recursive: bool,
+    reads_disk: bool,
     levels: Vec<Level>,
 }
 
@@ -47,6 +49,7 @@ impl Listing {
         Self {
             snapshot,
             recursive,
+            reads_disk: true,
             levels,
         }
     }
@@ -57,11 +60,23 @@ impl Listing {
         &self.snapshot
     }
 
-    /// Collects a listing that has not been advanced into the directory's children.
+    /// The same listing, but it fails at a cold value instead of blocking.
     #[must_use]
-    pub fn into_children(self) -> Vec<Tree> {
-        let mut top: Vec<Tree> = Vec::new();
-        for Listed { depth, path, node } in self {
+    pub fn without_disk(self) -> Self {
+        Self {
+            reads_disk: false,
+            ..self
+        }
+    }
+
+    /// Collects a listing that has not been advanced into the directory's children.
+    ///
+    /// # Errors
+    /// A value cannot be read.
+    pub fn into_children(self) -> Result<Vec<Tree>, StoreError> {
+        let (mut top, revision) = (Vec::<Tree>::new(), self.snapshot.revision());
+        for listed in self {
+            let Listed { depth, path, node } = listed.map_err(|error| error.at(revision))?;
             let mut siblings = &mut top;
             for _ in 1..depth {
                 siblings = &mut siblings.last_mut().expect("parents come first").children;
@@ -73,14 +88,14 @@ impl Listing {
                 children,
             });
         }
-        top
+        Ok(top)
     }
 }
 
 impl Iterator for Listing {
-    type Item = Listed;
+    type Item = Result<Listed, Unreadable>;
 
-    fn next(&mut self) -> Option<Listed> {
+    fn next(&mut self) -> Option<Self::Item> {
         loop {
             let Some((path, node)) = self.levels.last_mut()?.next(&self.snapshot) else {
                 self.levels.pop();
@@ -90,7 +105,12 @@ impl Iterator for Listing {
             if self.recursive && node.is_directory() {
                 self.levels.push(Level::new(&self.snapshot, &path));
             }
-            return Some(Listed { depth, path, node });
+            let source = &self.snapshot.keyspace.all().source;
+            let node = node.try_map(|value| match self.reads_disk {
+                true => source.load_one(value),
+                false => (value.resident()).map_err(|_| Unreadable("it is not in memory".into())),
+            });
+            return Some(node.map(|node| Listed { depth, path, node }));
         }
     }
 
@@ -110,7 +130,7 @@ impl Level {
     }
 
     /// The next visible child. Subtrees and hidden names are skipped with one seek each.
-    fn next(&mut self, snapshot: &Snapshot) -> Option<(Path, NodeState)> {
+    fn next(&mut self, snapshot: &Snapshot) -> Option<(Path, NodeState<Stored>)> {
         let (keys, directories) = (snapshot.keyspace.keys(), snapshot.keyspace.directories());
         loop {
             let key = self.keys.clone().next().and_then(|rank| keys.nth(rank));

@@ -6,6 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 
+use super::LARGE_VALUE_BYTES;
 use super::auth::Auth;
 use super::backlog::Backlog;
 use super::cluster::ClusterRow;
@@ -16,13 +17,15 @@ use super::lease::{LeaseRow, Leases};
 use super::record::Record;
 use super::request::{RequestKey, Requests};
 use super::reserved;
-use super::row::{FORMAT, Head, Row, RowKey, hash_and_size_with};
+use super::row::{FORMAT, Head, Row, RowKey};
 use super::tombstones::Tombstones;
-use super::tracker::ChangeTracker;
+use super::tracker::{ChangeTracker, KeySums};
 use super::v3::{Purge, Revisions, SharedLease, SharedLeases, TTL_MAX};
+use super::valued::Scheme;
+use super::{Capacity, Event, Stored};
 use super::{Member, Settings, Store, StoreStats};
 use crate::encoding;
-use crate::ids::{ChangeId, LeaseId, NodeId};
+use crate::ids::{ChangeId, LeaseId, NodeId, V2Index};
 use crate::membership::{ClusterFormat, Configuration};
 use crate::protocol::Value;
 use crate::store::SystemTable;
@@ -123,9 +126,9 @@ enum Decoded {
     Key {
         name: Value,
         state: Key,
-        hash: u128,
-        bytes: u64,
+        sums: KeySums,
     },
+    Event(Record),
     Other(RowKey, Row),
 }
 
@@ -135,20 +138,43 @@ impl DecodedRow {
     /// # Errors
     /// The key or the row is malformed.
     pub fn new(key: &[u8], row: &[u8], scratch: &mut Vec<u8>) -> Result<Self, LoadError> {
+        Self::with_values(key, row, [None, None], scratch)
+    }
+
+    /// Like [`new`](Self::new), for a key or an event whose value or previous value is `filed`.
+    /// Such a value is empty in `row`. It may be cold only from cluster format 6 on.
+    ///
+    /// # Errors
+    /// The key or the row is malformed.
+    pub fn with_values(
+        key: &[u8],
+        row: &[u8],
+        filed: [Option<Stored>; 2],
+        scratch: &mut Vec<u8>,
+    ) -> Result<Self, LoadError> {
         let escaped = || key.escape_ascii().to_string();
         let row_key = RowKey::decode(key).ok_or_else(|| LoadError::Key { key: escaped() })?;
         // `unescape` returns the name of a client's key, and `None` for a system row.
         if let RowKey::Key(stored_name) = &row_key
             && let Some(name) = reserved::unescape(stored_name)
         {
-            let state = Key::decode(row).ok_or_else(|| LoadError::Row { key: escaped() })?;
-            let (hash, bytes) = hash_and_size_with(&row_key, scratch, |it| state.encode_into(it));
-            return Ok(Self(Decoded::Key {
-                name,
-                state,
-                hash,
-                bytes,
-            }));
+            let [value, _] = filed;
+            let state = Key::decode(row, value).ok_or_else(|| LoadError::Row { key: escaped() })?;
+            // The format is not known yet, but only a store with digests has cold values.
+            let scheme = state
+                .value
+                .cold()
+                .map_or(Scheme::Bytes, |_| Scheme::Digests);
+            let sums = KeySums::of(&row_key, &state, scheme, scratch);
+            return Ok(Self(Decoded::Key { name, state, sums }));
+        }
+        if let RowKey::Event(id) = row_key {
+            let event =
+                Event::decode(row, filed).ok_or_else(|| LoadError::Row { key: escaped() })?;
+            if event.id != id {
+                return Err(inconsistent(escaped(), DUPLICATE_ROW));
+            }
+            return Ok(Self(Decoded::Event(event.into())));
         }
         let row = Row::decode(&row_key, row).ok_or_else(|| LoadError::Row { key: escaped() })?;
         Ok(Self(Decoded::Other(row_key, row)))
@@ -166,18 +192,59 @@ impl Loader {
     /// The row is malformed, or was added before.
     pub fn add(&mut self, row: DecodedRow) -> Result<(), LoadError> {
         match row.0 {
-            Decoded::Key {
-                name,
-                state,
-                hash,
-                bytes,
-            } => {
-                self.0.tracker.add_hashed(hash, bytes);
+            Decoded::Event(record) => {
+                self.0.events.push(record);
+                Ok(())
+            }
+            Decoded::Key { name, state, sums } => {
+                self.0.key_sums.add(sums);
                 self.0.keys.add(name, state);
                 Ok(())
             }
             Decoded::Other(key, row) => self.0.read(key, row),
         }
+    }
+
+    /// Decodes and adds a row in canonical encoding. Once the rows have shown cluster format 6,
+    /// `file` gets each large value of a key or an event, and may return its cold form.
+    ///
+    /// # Errors
+    /// The row is malformed, or was added before.
+    pub fn add_filing(
+        &mut self,
+        key: &[u8],
+        row: &[u8],
+        mut file: impl FnMut(&Stored) -> Option<Stored>,
+    ) -> Result<(), LoadError> {
+        let mut scratch = core::mem::take(&mut self.0.scratch);
+        let mut row = DecodedRow::new(key, row, &mut scratch)?;
+        self.0.scratch = scratch;
+        let (allows_cold, count) = (
+            self.0.cluster.format() >= ClusterFormat::V6,
+            &mut self.0.filed,
+        );
+        let mut replace = |value: &mut Stored| {
+            if let Some(bytes) = value
+                .resident()
+                .ok()
+                .filter(|it| it.len() >= LARGE_VALUE_BYTES)
+            {
+                // Not every key has a v2 index that could identify its value.
+                *count += 1;
+                let large = Stored::new(bytes, V2Index(*count), LARGE_VALUE_BYTES, true);
+                *value = file(&large).unwrap_or(large);
+            }
+        };
+        match &mut row.0 {
+            Decoded::Key { state, .. } if allows_cold => replace(&mut state.value),
+            Decoded::Event(record) if allows_cold => {
+                let mut event = record.event().into_owned();
+                event.values_mut().into_iter().flatten().for_each(replace);
+                *record = event.into();
+            }
+            Decoded::Key { .. } | Decoded::Event(_) | Decoded::Other(..) => {}
+        }
+        self.add(row)
     }
 
     /// Adds an event of the open history slice that has lost a value. Its values in `row` are
@@ -190,11 +257,11 @@ impl Loader {
     /// # Errors
     /// The row is not an event, or was added before.
     pub fn add_without_values(&mut self, row: DecodedRow, row_bytes: u64) -> Result<(), LoadError> {
-        let Decoded::Other(key @ RowKey::Event(id), _) = &row.0 else {
+        let Decoded::Event(record) = &row.0 else {
             return Err(inconsistent("history", "only an event can be lost"));
         };
-        let key_bytes = key.encode().len() as u64;
-        self.0.lost_sizes.insert(*id, key_bytes + row_bytes);
+        let key_bytes = RowKey::Event(record.id()).encode().len() as u64;
+        self.0.lost_sizes.insert(record.id(), key_bytes + row_bytes);
         self.add(row)
     }
 
@@ -217,6 +284,8 @@ impl fmt::Debug for Loader {
 struct LoadedRows {
     tracker: ChangeTracker,
     keys: LoadedKeys,
+    key_sums: KeySums,
+    capacities: BTreeMap<NodeId, Capacity>,
     revisions: Revisions,
     purge: Option<Purge>,
     slice_revisions: BTreeMap<u64, i64>,
@@ -234,14 +303,17 @@ struct LoadedRows {
     slices: Vec<Arc<SliceInfo>>,
     events: Vec<Record>,
     lost_sizes: BTreeMap<ChangeId, u64>,
+    /// The number of values that `add_filing` has found, and its buffer.
+    filed: u64,
+    scratch: Vec<u8>,
 }
 
 impl LoadedRows {
-    /// Adds a row other than a client's key to the state hash, and keeps it for its table.
+    /// Adds a row other than a key or an event to the state hash, and keeps it for its table.
     fn read(&mut self, row_key: RowKey, row: Row) -> Result<(), LoadError> {
         let escaped = || row_key.encode().escape_ascii().to_string();
-        // `Store::hash` adds the head and the revisions, and `History::restore` the events.
-        let is_hashed_elsewhere = matches!(row_key, RowKey::Head | RowKey::Event(_))
+        // `Store::hash` adds the head and the revisions.
+        let is_hashed_elsewhere = matches!(row_key, RowKey::Head)
             || matches!(&row_key, RowKey::Key(name) if **name == *SystemTable::Revisions.prefix());
         let bytes = match is_hashed_elsewhere {
             true => 0,
@@ -295,11 +367,6 @@ impl LoadedRows {
                 self.slices.push(info);
                 matches_key
             }
-            (RowKey::Event(id), Row::Event(event)) => {
-                let matches_key = event.id == id;
-                self.events.push(event.into());
-                matches_key
-            }
             (key, row) => self.auth.restore(key, row),
         };
         if !is_valid {
@@ -335,6 +402,10 @@ impl LoadedRows {
                 self.slice_revisions
                     .insert(index, encoding::take(&row.value).ok()?);
             }
+            (SystemTable::Capacities, _) => {
+                let capacity: Capacity = encoding::take(&row.value).ok()?;
+                self.capacities.insert(capacity.member, capacity);
+            }
             (SystemTable::Purge, []) => self.purge = Some(encoding::take(&row.value).ok()?),
             (SystemTable::Cluster | SystemTable::Revisions | SystemTable::Auth, _)
             | (SystemTable::Purge, _) => return None,
@@ -366,6 +437,10 @@ impl LoadedRows {
             .map_err(|key| inconsistent(key, DUPLICATE_ROW))?;
         let tombstones =
             Tombstones::restore(self.tombstones).map_err(|key| inconsistent(key, DUPLICATE_ROW))?;
+        if Scheme::of(self.cluster.format()) == Scheme::Digests {
+            self.tracker.switch_to_digests();
+        }
+        self.tracker.add_hashed(self.key_sums);
         let mut history = History::restore(&mut self.tracker, oldest_v2_index, slices, events);
         history.v3_floor = self.revisions.retained;
         let mut store = Store {
@@ -382,7 +457,9 @@ impl LoadedRows {
             configuration: self.configuration,
             cluster: self.cluster,
             members: self.members,
+            capacities: self.capacities,
             auth: Arc::new(self.auth),
+            older_views: super::OlderViews::default(),
             tracker: self.tracker,
             applied: head.applied,
             clock: head.clock,

@@ -9,6 +9,7 @@
 //! | `meta` | Settings, members, users and roles | This module and `auth` |
 //! | System rows | v3 revisions and leases | [`v3`]; `tag` has the v3 fields of history |
 //!
+//! `stored` is a value that may be only on disk, and `residency` moves values in and out of memory.
 //! `row` defines the tables' rows; `tracker`, `changes` and `load` save and restore them.
 //!
 //! Every log entry goes through [`Store::apply`], [`Store::expire`], [`Store::reconfigure`],
@@ -22,6 +23,7 @@ mod auth;
 mod backlog;
 pub mod backup;
 mod btree;
+mod capacity;
 mod changes;
 mod cluster;
 mod cold;
@@ -38,15 +40,19 @@ mod record;
 mod remove;
 mod request;
 mod reserved;
+mod residency;
 mod row;
 mod row_values;
 mod snapshot;
 mod space;
 mod stats;
+mod stored;
 mod tag;
 mod tombstones;
 mod tracker;
 pub mod v3;
+mod value_source;
+mod valued;
 mod watch;
 mod watches;
 mod write;
@@ -62,33 +68,41 @@ pub use auth::{
     Access, Allowance, Auth, AuthHead, NodeKinds, Permissions, Rule, RuleError, Subject,
 };
 pub use changes::{Changes, ClosedSlice};
+pub use cluster::saved_format;
 pub use event::{Action, Audience, Event, Lease, NodeState};
 pub(crate) use history::changes;
-pub use history::{HistoryLost, Outline, SliceEvents, SliceId, SliceInfo, SliceReader, SliceSum};
+pub use history::{HistoryLost, SliceEvents, SliceId, SliceInfo, SliceReader, SliceSum};
 pub use keyspace::{Changed, DirectoryRow, KeyRow};
 pub use lease::LeaseRow;
 pub use listing::{Listed, Listing};
 pub use load::{DecodedRow, LoadError, Loader};
 pub use query::{Body, Consistency, Query, Response, Tree};
+pub use read::ColdKey;
+pub(crate) use read::Found;
 pub use record::Record;
 pub(crate) use request::RequestKey;
 pub use request::{CachedResponse, Session};
 pub(crate) use reserved::SystemTable;
+pub(crate) use residency::{ColdKeys, Hand};
 pub use row::{Head, Row, RowKey};
 pub use row_values::{RowKind, RowValue};
 pub use snapshot::Snapshot;
 pub(crate) use space::Size;
 pub use space::{Usage, slices_to_evict};
 pub use stats::{Count, LeaseStats, StoreStats};
+pub use stored::{LARGE_VALUE_BYTES, Stored, ValueId, ValueRef};
 pub use tag::RevisionTag;
 pub use tracker::ChangedRows;
+pub(crate) use tracker::Written;
+pub use value_source::{OlderViews, Unreadable, ValueFiles, ValueSource};
+pub use valued::SplitRow;
 pub use watch::{Filter, WatchOutput};
 pub use watches::{HistoryRequest, HistoryResponse, KeyVisitor, Watches};
 
 pub use crate::protocol::{
-    Append, AuthEdit, ClientRequest, Command, Compare, Content, Delete, Grant, GuardedWrite,
-    Header, Operation, Path, Publish, Put, Refusal, Role, Scope, Settings, StoreError, User, Value,
-    When, hidden,
+    Append, AuthEdit, Capacity, ClientRequest, Command, Compare, Content, Delete, Grant,
+    GuardedWrite, Header, Operation, Path, Publish, Put, Refusal, Role, Scope, Settings,
+    StoreError, User, Value, When, hidden,
 };
 
 use crate::ids::{LeaseId, LogId, NodeId, V2Index};
@@ -152,7 +166,9 @@ pub struct Store {
     configuration: Arc<Configuration>,
     cluster: ClusterRow,
     members: BTreeMap<NodeId, Arc<Member>>,
+    capacities: BTreeMap<NodeId, Capacity>,
     auth: Arc<Auth>,
+    older_views: OlderViews,
     tracker: ChangeTracker,
     applied: LogId,
     clock: ClusterTime,
@@ -193,7 +209,9 @@ impl Store {
             configuration,
             cluster: ClusterRow::default(),
             members: BTreeMap::new(),
+            capacities: BTreeMap::new(),
             auth: Arc::default(),
+            older_views: OlderViews::default(),
             tracker,
             applied: LogId::ZERO,
             clock: ClusterTime::ZERO,
@@ -211,7 +229,7 @@ impl Store {
     ///
     /// # Panics
     /// If `id` is not the next entry, or `stamp` is before the last one. The same holds for all
-    /// methods that apply entries.
+    /// methods that apply entries. Also if it needs [a cold value](Self::load_operands).
     pub fn apply(
         &mut self,
         id: LogId,
@@ -277,6 +295,7 @@ impl Store {
     pub(crate) fn install(&mut self, mut state: Self) {
         state.backlog.units_per_step = self.backlog.units_per_step;
         state.history_evicted(self.history.evicted);
+        self.source().note_replaced();
         *self = Self {
             stats: self.stats,
             lease_stats: self.lease_stats,
@@ -356,17 +375,16 @@ impl Store {
         self.history.oldest()
     }
 
-    /// The v2 event of this index, if history keeps it in memory.
+    /// The record of the v2 event with this index, if history keeps it in memory.
     #[must_use]
-    pub fn event(&self, index: V2Index) -> Option<Arc<Event>> {
+    pub fn event(&self, index: V2Index) -> Option<&Record> {
         if index < self.oldest() {
             return None;
         }
         match self.locate(index)? {
             EventLocation::Hot(rows) => changes(rows)
                 .map(|change| change.event)
-                .find(|event| event.id().index() == index)
-                .map(Record::to_v2),
+                .find(|event| event.id().index() == index),
             EventLocation::Cold(_) => None,
         }
     }
@@ -508,6 +526,10 @@ impl Store {
             }
             Operation::Publish(publish) => {
                 self.publish(publish);
+                Ok(None)
+            }
+            Operation::Capacity(capacity) => {
+                self.set_capacity(capacity.member, Some(*capacity));
                 Ok(None)
             }
             Operation::Authorize(edits) => {

@@ -1,8 +1,8 @@
 //! A history record as it is kept in memory.
 //!
 //! One entry can remove every key, and all its records stay in memory until a checkpoint has saved
-//! them. An [`Event`] takes more memory than a small key does, so a removal's record is kept
-//! encoded. A delete then frees about as much as it allocates.
+//! them. An [`Event`] takes more memory than a small or cold key does, so a removal's record is
+//! kept encoded. A delete then frees about as much as it allocates.
 
 use alloc::borrow::Cow;
 use alloc::sync::Arc;
@@ -11,85 +11,136 @@ use core::fmt;
 use core::num::NonZeroUsize;
 
 use super::event::{Audience, Event, EventRef, EventStart, credits};
+use super::stored::{Stored, ValueRef};
 use super::tag::{Effect, RevisionTag};
+use super::value_source::{Unreadable, ValueSource};
+use super::valued::{SplitRow, Valued};
 use crate::encoding;
 use crate::ids::{ChangeId, V3Revision};
 use crate::protocol::Value;
 use crate::time::ClusterTime;
 
-/// From this payload on, a removal shares its key and value instead of copying them. The size of an
-/// [`Event`] matters little beside them.
-const SHARED_BYTES_MIN: usize = 1024;
+/// A removal shares a longer path instead of copying it. The size of an [`Event`] matters little
+/// beside it.
+const COPIED_PATH_BYTES_MAX: usize = 1024;
 
 const VALID: &str = "the bytes were encoded from an event";
 
-/// An event in history. Cloning is cheap.
-#[derive(Clone, PartialEq, Eq)]
+/// An event in history, whose values may be cold. Cloning is cheap.
+#[derive(Clone)]
 pub struct Record(Form);
 
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 enum Form {
-    Decoded(Arc<Event>),
+    Decoded(Arc<Event<Stored>>),
+    /// The canonical encoding. A cold previous value is empty there, and its reference follows.
     Encoded(Arc<[u8]>),
 }
 
-impl From<Arc<Event>> for Record {
-    fn from(event: Arc<Event>) -> Self {
-        if !event.action.removes() || event.payload_bytes() >= SHARED_BYTES_MIN {
-            return Self(Form::Decoded(event));
+impl From<Event<Stored>> for Record {
+    fn from(event: Event<Stored>) -> Self {
+        let is_shared = |value: &Stored| value.reference().is_some() && value.cold().is_none();
+        if !event.action.removes()
+            || event.path.len() > COPIED_PATH_BYTES_MAX
+            || event.node.value.as_ref().is_some_and(|it| !it.is_empty())
+            || event.previous_value().is_some_and(is_shared)
+        {
+            return Self(Form::Decoded(Arc::new(event)));
         }
-        let mut bytes = Vec::with_capacity(event.payload_bytes() + 128);
-        encoding::put(&mut bytes, &*event);
+        let mut bytes = Vec::with_capacity(256);
+        event.encode_with(&mut bytes, |value, bytes| match value.cold() {
+            Some(_) => bytes.push(0),
+            None => value.encode_resident(bytes),
+        });
+        if let Some(reference) = event.previous_value().and_then(Stored::cold) {
+            encoding::put(&mut bytes, &reference);
+        }
         Self(Form::Encoded(bytes.into()))
     }
 }
 
+/// An event that was decoded with all its values.
+impl From<Event> for Record {
+    fn from(event: Event) -> Self {
+        event.into_stored([None, None]).into()
+    }
+}
+
 impl Record {
-    /// Decodes the event of a record, or returns `None` if it is malformed.
-    #[must_use]
-    pub fn decode_event(bytes: &[u8]) -> Option<Event> {
-        encoding::take(bytes).ok()
-    }
-
-    /// The canonical encoding, which is also that of its table row.
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        self.encode_into(&mut bytes);
-        bytes
-    }
-
-    pub(super) fn encode_into(&self, bytes: &mut Vec<u8>) {
-        match &self.0 {
-            Form::Decoded(event) => encoding::put(bytes, &**event),
-            Form::Encoded(encoded) => bytes.extend_from_slice(encoded),
-        }
-    }
-
     /// The whole event. The other methods cost less, because they allocate nothing.
     #[must_use]
-    pub fn event(&self) -> Cow<'_, Event> {
+    pub fn event(&self) -> Cow<'_, Event<Stored>> {
         match &self.0 {
             Form::Decoded(event) => Cow::Borrowed(event),
-            Form::Encoded(bytes) => Cow::Owned(encoding::take(bytes).expect(VALID)),
+            Form::Encoded(bytes) => {
+                let (event, rest) = encoding::take_prefix::<Event>(bytes).expect(VALID);
+                let cold = decode_reference(rest).map(|it| Stored::filed(it, None));
+                Cow::Owned(event.into_stored([None, cold]))
+            }
         }
     }
 
-    /// The event, if it shares its key and values. Only such an event can have a large value.
+    /// The event, if it shares its values. Only such an event can have a resident large value.
     #[must_use]
-    pub fn shared(&self) -> Option<&Event> {
+    pub fn shared(&self) -> Option<&Event<Stored>> {
         match &self.0 {
             Form::Decoded(event) => Some(event),
             Form::Encoded(_) => None,
         }
     }
 
-    /// The event without its v3 fields, as responses and v2 watches carry it.
+    /// The event as responses and v2 watches carry it, without its v3 fields. `None` if one of its
+    /// values is cold.
     #[must_use]
-    pub fn to_v2(&self) -> Arc<Event> {
+    pub fn to_v2(&self) -> Option<Arc<Event>> {
+        let mut event = self.event().try_map(Stored::resident).ok()?;
+        event.audience = event.audience.v2();
+        Some(Arc::new(event))
+    }
+
+    /// The event with all its values.
+    ///
+    /// # Errors
+    /// A value is cold, and cannot be read from `source`.
+    pub fn load(&self, source: &ValueSource) -> Result<Event, Unreadable> {
+        self.event().try_map(|value| source.load_one(value))
+    }
+
+    /// The references of its value and its previous value, if they are cold.
+    #[must_use]
+    pub fn cold_values(&self) -> [Option<ValueRef>; 2] {
         match &self.0 {
-            Form::Decoded(event) => event.to_v2(),
-            Form::Encoded(_) => self.event().with_audience(self.audience().v2()),
+            Form::Decoded(event) => event.values().map(|value| value?.cold()),
+            Form::Encoded(bytes) => [None, decode_whole(bytes).1],
+        }
+    }
+
+    /// The reference of its previous value, if that is large.
+    #[must_use]
+    pub fn previous_reference(&self) -> Option<ValueRef> {
+        match &self.0 {
+            Form::Decoded(event) => event.previous_value()?.reference(),
+            Form::Encoded(bytes) => decode_whole(bytes).1,
+        }
+    }
+
+    /// A copy in which the cold values that `find` returns are resident.
+    pub(super) fn filled(&self, mut find: impl FnMut(ValueRef) -> Option<Value>) -> Self {
+        let mut event = self.event().into_owned();
+        for value in event.values_mut().into_iter().flatten() {
+            if let Some(reference) = value.cold() {
+                *value = Stored::filed(reference, find(reference));
+            }
+        }
+        event.into()
+    }
+
+    /// The encoding for a checkpoint.
+    #[must_use]
+    pub fn split(&self) -> SplitRow {
+        match &self.0 {
+            Form::Encoded(bytes) if decode_whole(bytes).1.is_none() => bytes.to_vec().into(),
+            Form::Encoded(_) | Form::Decoded(_) => self.event().split(),
         }
     }
 
@@ -137,18 +188,25 @@ impl Record {
         self.audience().tag().copied()
     }
 
-    /// See [`Event::payload_bytes`].
+    /// See [`Event::payload_bytes`]. Cold values count too.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match &self.0 {
             Form::Decoded(event) => event.payload_bytes(),
             Form::Encoded(bytes) => {
-                let event: EventRef<'_> = postcard::from_bytes(bytes).expect(VALID);
+                let (event, cold) = decode_whole(bytes);
                 let previous = event.previous.and_then(|node| node.value);
-                let values = event.node.value.into_iter().chain(previous);
-                event.start.path.len() + values.map(<[u8]>::len).sum::<usize>()
+                let cold_bytes = cold.map_or(0, |it| it.length as usize);
+                event.start.path.len() + previous.map_or(0, <[u8]>::len) + cold_bytes
             }
         }
+    }
+
+    /// The part of [`payload_bytes`](Self::payload_bytes) that is in memory.
+    #[must_use]
+    pub fn resident_bytes(&self) -> usize {
+        let cold = self.cold_values().into_iter().flatten();
+        self.payload_bytes() - cold.map(|it| it.length as usize).sum::<usize>()
     }
 
     /// See [`Event::credits`].
@@ -165,20 +223,11 @@ impl Record {
         }
     }
 
-    /// The length of the canonical encoding.
-    #[must_use]
-    pub fn encoded_bytes(&self) -> usize {
-        match &self.0 {
-            Form::Decoded(event) => encoding::size(&**event),
-            Form::Encoded(bytes) => bytes.len(),
-        }
-    }
-
     /// Reads one of the fields before the nodes, from whichever form the record has.
     #[inline]
     fn get<'a, T>(
         &'a self,
-        of_event: impl FnOnce(&'a Event) -> T,
+        of_event: impl FnOnce(&'a Event<Stored>) -> T,
         of_start: impl FnOnce(EventStart<'a>) -> T,
     ) -> T {
         match &self.0 {
@@ -190,6 +239,15 @@ impl Record {
 
 fn decode_start(bytes: &[u8]) -> EventStart<'_> {
     postcard::from_bytes(bytes).expect(VALID)
+}
+
+fn decode_whole(bytes: &[u8]) -> (EventRef<'_>, Option<ValueRef>) {
+    let (event, rest) = postcard::take_from_bytes(bytes).expect(VALID);
+    (event, decode_reference(rest))
+}
+
+fn decode_reference(rest: &[u8]) -> Option<ValueRef> {
+    (!rest.is_empty()).then(|| encoding::take(rest).expect(VALID))
 }
 
 impl fmt::Debug for Record {

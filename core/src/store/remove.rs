@@ -10,8 +10,10 @@ use super::Store;
 use super::backlog::{Task, advance};
 use super::event::{Action, Audience, Event, NodeState};
 use super::keyspace::{Descendants, NodeRef, RemovedNode};
+use super::residency::OPERANDS_LOADED;
 use super::tag::{Meta, RevisionTag, Visibility};
 use super::write::compare_with;
+use super::{Record, Stored};
 use crate::ids::{ChangeId, V2Index};
 use crate::protocol::{Delete, Path, Refusal, Scope};
 use crate::time::ClusterTime;
@@ -19,7 +21,7 @@ use crate::time::ClusterTime;
 /// A node that was removed from the keyspace, and whose event has yet to be built.
 pub(super) struct Removed {
     path: Path,
-    node: NodeState,
+    node: NodeState<Stored>,
     kind: RemovedKind,
 }
 
@@ -43,7 +45,8 @@ impl Store {
             (NodeRef::Key(_), Scope::Key | Scope::EmptyDirectory | Scope::Tree) => {}
             (NodeRef::Key(row), Scope::Matches(compare)) => compare_with(row, compare)?,
             (NodeRef::Directory(_), Scope::Tree) => {}
-            (NodeRef::Directory(row), Scope::EmptyDirectory) if row.children == 0 => {}
+            (NodeRef::Directory(row), Scope::EmptyDirectory)
+                if !self.keyspace.has_children(path, row) => {}
             (NodeRef::Directory(_), Scope::EmptyDirectory) => {
                 return Err(Refusal::NotEmpty(path.clone()));
             }
@@ -53,11 +56,12 @@ impl Store {
             }
         }
         let removed = self.take_node(path);
-        if self.has_v3() {
-            return Ok(self.publish_tagged_removal(removed, action).to_v2());
-        }
-        let mut events = self.publish_untagged_removals(alloc::vec![removed], action);
-        Ok(events.pop().expect("one removal makes one event"))
+        let record = match self.has_v3() {
+            true => Some(self.publish_tagged_removal(removed, action)),
+            false => (self.publish_untagged_removals(alloc::vec![removed], action)).pop(),
+        };
+        let record = record.expect("one removal makes one event");
+        Ok(record.to_v2().expect(OPERANDS_LOADED))
     }
 
     /// Before an expiry entry, dequeues a bounded number of the TTLs of already removed nodes,
@@ -96,7 +100,7 @@ impl Store {
     }
 
     /// Records a removal from cluster format 3 on. It takes one v3 revision if it removes any key.
-    fn publish_tagged_removal(&mut self, removed: Removed, action: Action) -> Arc<Event> {
+    fn publish_tagged_removal(&mut self, removed: Removed, action: Action) -> Record {
         let Removed { path, node, kind } = removed;
         let (id, at, current) = (self.next_change(), self.clock, self.v3.revision);
         let (revision, meta) = match &kind {
@@ -105,11 +109,12 @@ impl Store {
             RemovedKind::Tree(_) | RemovedKind::EmptyDirectory => (current, None),
         };
         let tag = RevisionTag::removal(Visibility::Everyone, revision, meta);
-        let event = Event::removal(id, at, action, Audience::Versioned(tag), path, node);
-        self.record_versioned(event.clone().into());
+        let event = Event::removal(id, at, action, Audience::Versioned(tag), path.clone(), node);
+        let event = Record::from(event);
+        self.record_versioned(event.clone());
         match kind {
             RemovedKind::Key(_) => {}
-            RemovedKind::EmptyDirectory => self.unshadow_key(&event.path),
+            RemovedKind::EmptyDirectory => self.unshadow_key(&path),
             RemovedKind::Tree(nodes) => {
                 self.defer(Task::Records {
                     nodes,
@@ -118,10 +123,10 @@ impl Store {
                     action,
                     v3_revision: Some(revision),
                 });
-                self.unshadow_key(&event.path);
+                self.unshadow_key(&path);
             }
         }
-        self.prune_parents(&event.path);
+        self.prune_parents(&path);
         event
     }
 
@@ -141,18 +146,21 @@ impl Store {
 
     /// Records removals before cluster format 3: one v2 event for each removed node, followed by
     /// the records of their descendants, all as one command.
-    fn publish_untagged_removals(
-        &mut self,
-        removed: Vec<Removed>,
-        action: Action,
-    ) -> Vec<Arc<Event>> {
+    fn publish_untagged_removals(&mut self, removed: Vec<Removed>, action: Action) -> Vec<Record> {
         let (mut next_id, at) = (self.next_change(), self.clock);
         let mut subtrees = Vec::new();
         let mut events = Vec::with_capacity(removed.len());
         for Removed { path, node, kind } in removed {
             let id = advance(&mut next_id, 1);
-            let event = Event::removal(id, at, action, Audience::Everyone, path, node);
-            self.record(event.clone().into());
+            let event = Record::from(Event::removal(
+                id,
+                at,
+                action,
+                Audience::Everyone,
+                path,
+                node,
+            ));
+            self.record(event.clone());
             events.push(event);
             if let RemovedKind::Tree(nodes) = kind {
                 subtrees.push(nodes);

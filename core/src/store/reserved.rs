@@ -29,16 +29,19 @@ pub(crate) enum SystemTable {
     Auth,
     /// One row: the latest purge.
     Purge,
+    /// The members' capacities, by member ID.
+    Capacities,
 }
 
 impl SystemTable {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Cluster,
         Self::Revisions,
         Self::Leases,
         Self::SliceRevisions,
         Self::Auth,
         Self::Purge,
+        Self::Capacities,
     ];
 
     /// The table to which a name in the key table belongs, and the row's name within that table.
@@ -62,6 +65,7 @@ impl SystemTable {
             Self::SliceRevisions => b"\0slice",
             Self::Auth => b"\0auth",
             Self::Purge => b"\0purge",
+            Self::Capacities => b"\0room",
         }
     }
 }

@@ -18,6 +18,7 @@ use super::key::Key;
 use super::keyspace::{DirectoryRow, KeyRow};
 use super::lease::LeaseRow;
 use super::request::{CachedResponse, Session};
+use super::stored::Stored;
 use crate::encoding;
 use crate::ids::{ChangeId, Index, LeaseId, LogId, NodeId, V2Index};
 use crate::membership::Configuration;
@@ -224,7 +225,10 @@ impl Row {
             RowKey::Member(_) => Self::Member(Arc::new(encoding::take(bytes).ok()?)),
             // `Key::decode` validates the whole row. A `KeyRow` is only the part before the v3
             // fields, so it is read with `postcard`, which ignores what follows.
-            RowKey::Key(_) => Self::Key(Key::decode(bytes).and(postcard::from_bytes(bytes).ok())?),
+            RowKey::Key(_) => Self::Key(
+                Key::decode(bytes, Some(Stored::default()))
+                    .and(postcard::from_bytes(bytes).ok())?,
+            ),
             RowKey::Tombstone(_) => Self::Tombstone(encoding::take(bytes).ok()?),
             RowKey::Directory(_) => Self::Directory(encoding::take(bytes).ok()?),
             RowKey::Lease(_) => Self::Lease(encoding::take(bytes).ok()?),

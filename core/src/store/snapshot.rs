@@ -7,7 +7,7 @@ use super::auth::Auth;
 use super::event::NodeState;
 use super::keyspace::{Keyspace, NodeRef};
 use super::lease::LeaseTable;
-use super::row::{Row, RowKey};
+use super::stored::Stored;
 use crate::ids::{LogId, V2Index, V3Revision};
 use crate::protocol::{Path, Value};
 use crate::time::ClusterTime;
@@ -91,38 +91,7 @@ impl Snapshot {
         self.keyspace.key_count()
     }
 
-    /// All keys and directories in the byte order of their paths, with the root and hidden nodes.
-    pub fn nodes(&self) -> impl Iterator<Item = (Path, NodeState)> {
-        let mut keys = self.keyspace.keys().iter().peekable();
-        let mut directories = self.keyspace.directories().iter().peekable();
-        core::iter::from_fn(move || {
-            // Merge the two sorted tables. If v3 has written a key with the path of a directory,
-            // the directory shadows it, and the key is skipped.
-            match keys.next_if(|key| directories.peek().is_none_or(|it| key.0 < it.0)) {
-                Some((path, row)) => Some(self.node(path, NodeRef::Key(row))),
-                None => {
-                    let (path, row) = directories.next()?;
-                    keys.next_if(|shadowed| shadowed.0 == *path);
-                    Some(self.node(path, NodeRef::Directory(row)))
-                }
-            }
-        })
-    }
-
-    /// The v2 rows of all keys, directories and TTLs, in the order of their row keys.
-    pub fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
-        let leases = self.leases.iter();
-        // Leave out the leases of removed nodes, which the table may still hold.
-        let leases = leases.filter(|(id, row)| self.keyspace.has_lease(&row.path, *id));
-        let leases = leases.map(|(id, row)| (RowKey::Lease(*id), Row::Lease(row.clone())));
-        let keys = self
-            .keyspace
-            .key_rows()
-            .map(|(name, key)| (name, Row::Key(key.to_row())));
-        keys.chain(self.keyspace.directory_rows()).chain(leases)
-    }
-
-    pub(super) fn node(&self, key: &Value, found: NodeRef<'_>) -> (Path, NodeState) {
+    pub(super) fn node(&self, key: &Value, found: NodeRef<'_>) -> (Path, NodeState<Stored>) {
         let path = Path::from_key(key.clone()).expect("the keyspace holds clean paths");
         (path, self.keyspace.state(found, &self.leases))
     }

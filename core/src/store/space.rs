@@ -12,16 +12,16 @@ use core::ops::{Add, Sub};
 use super::Store;
 use super::btree::{BTree, ByteSize};
 use super::history::SliceEvents;
-use super::key::{Key, ranks};
+use super::key::{Key, Keys, ranks};
 use super::keyspace::NODE_OVERHEAD;
+use super::residency::{KEY_EXTRA_BYTES, REFERENCE_BYTES};
 use crate::ids::V2Index;
 use crate::protocol::v3::KeyRange;
 use crate::protocol::{Command, Content, GuardedWrite, Operation, Path, Value, When};
 
 const APPENDED_NAME_BYTES: usize = 21;
 
-/// The memory that the quota does not count: of a key, of its place in a lease, and of a v2 TTL.
-const KEY_EXTRA_BYTES: u64 = 96;
+/// The memory that the quota does not count: of a key's place in a lease, and of a v2 TTL.
 const ATTACHMENT_BYTES: u64 = 48;
 const TTL_BYTES: u64 = 192;
 
@@ -45,18 +45,6 @@ impl Size {
 
     const fn uncounted(memory: u64) -> Self {
         Self { live: 0, memory }
-    }
-
-    /// The growth when a key with a name of `name_bytes` gets a value of `value_bytes`, without its
-    /// parents. `old` is its current state.
-    pub(super) fn of_write(name_bytes: usize, value_bytes: usize, old: Option<&Key>) -> Self {
-        match old {
-            Some(old) => Self::of(value_bytes.saturating_sub(old.value.len()) as u64),
-            None => {
-                Self::of((name_bytes + value_bytes) as u64 + NODE_OVERHEAD)
-                    + Self::uncounted(KEY_EXTRA_BYTES)
-            }
-        }
     }
 
     /// The growth when a key is written with `lease`, which may be 0.
@@ -113,6 +101,10 @@ pub struct Usage {
 impl Usage {
     /// The bytes that a key or directory counts besides its name and value.
     pub const OVERHEAD_BYTES: u64 = NODE_OVERHEAD;
+
+    pub(super) fn of_keys(keys: &Keys, range: &KeyRange) -> Self {
+        Self::of(&keys.paths, range) + Self::of(&keys.others, range)
+    }
 
     fn of<V: Clone + ByteSize>(tree: &BTree<Value, V>, range: &KeyRange) -> Self {
         let ranks = ranks(tree, range);
@@ -195,12 +187,15 @@ impl Store {
         self.keyspace.bytes()
     }
 
-    /// An estimate of the memory that the live data takes.
+    /// An estimate of the memory that the live data takes, apart from its
+    /// [cached values](Self::cached_bytes).
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        let attachments = self.keyspace.leases.attachments() as u64;
-        self.live_bytes()
-            + self.key_count() as u64 * KEY_EXTRA_BYTES
+        let (keyspace, keys) = (&self.keyspace, self.keyspace.footprint);
+        let attachments = keyspace.leases.attachments() as u64;
+        keys.fixed_bytes + keys.cached_bytes - self.cached_bytes()
+            + keyspace.directories().bytes()
+            + keyspace.leases.bytes()
             + attachments * ATTACHMENT_BYTES
             + self.lease_count() as u64 * TTL_BYTES
     }
@@ -209,7 +204,7 @@ impl Store {
     #[must_use]
     pub fn usage(&self, prefix: &[u8]) -> Usage {
         let (range, keys) = (KeyRange::of_prefix(prefix), self.keyspace.all());
-        let mut usage = Usage::of(&keys.paths, &range) + Usage::of(&keys.others, &range);
+        let mut usage = Usage::of_keys(keys, &range);
         usage.bytes += Usage::of(self.keyspace.directories(), &range).bytes;
         usage
     }
@@ -261,7 +256,7 @@ impl Store {
             let value = append.value.as_ref().map_or(0, |value| value.len());
             // The appended name includes its slash, which is all of the root's path.
             let parent = append.directory.len() - usize::from(append.directory.is_root());
-            let child = Size::of_write(parent + APPENDED_NAME_BYTES, value, None);
+            let child = self.write_growth(parent + APPENDED_NAME_BYTES, value, None);
             return self.missing_directories(&append.directory)
                 + child
                 + of_ttl(append.ttl.is_some());
@@ -288,8 +283,36 @@ impl Store {
         }
         let parents = put.path.parent().map(|it| self.missing_directories(&it));
         parents.unwrap_or_default()
-            + Size::of_write(put.path.len(), value, old)
+            + self.write_growth(put.path.len(), value, old)
             + of_ttl(put.ttl.is_some() && old.is_none_or(|old| old.ttl().is_none()))
+    }
+
+    /// The growth when a key with a name of `name_bytes` gets a value of `value_bytes`, without its
+    /// parents. `old` is its current state.
+    pub(super) fn write_growth(
+        &self,
+        name_bytes: usize,
+        value_bytes: usize,
+        old: Option<&Key>,
+    ) -> Size {
+        let size = |bytes: usize, is_large: bool| Size {
+            live: bytes as u64,
+            memory: match (is_large, self.allows_cold_values()) {
+                (true, true) => REFERENCE_BYTES,
+                (true, false) => REFERENCE_BYTES + bytes as u64,
+                (false, _) => bytes as u64,
+            },
+        };
+        let new = size(
+            value_bytes,
+            value_bytes >= self.thresholds.large_value_bytes,
+        );
+        match old.map(|old| size(old.value.len(), old.value.is_evictable())) {
+            Some(old) => new.max(old) - old,
+            None => {
+                new + Size::of(name_bytes as u64 + NODE_OVERHEAD) + Size::uncounted(KEY_EXTRA_BYTES)
+            }
+        }
     }
 
     /// The size of the directories that would have to be created for `path` to be one.

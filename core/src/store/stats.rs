@@ -72,6 +72,7 @@ impl StoreStats {
             Operation::V3(_)
             | Operation::Configure(_)
             | Operation::Publish(_)
+            | Operation::Capacity(_)
             | Operation::Authorize(_) => return,
         };
         count.add(done);

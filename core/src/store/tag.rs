@@ -3,11 +3,10 @@
 //! An [`Event`] with these fields is *tagged*. The tag is stored in its [`Audience`], which
 //! otherwise says which v2 watchers see it.
 
-use alloc::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 
 use super::key::Key;
+use super::stored::Stored;
 use super::v3::KeyValue;
 use super::{Audience, Event, Value};
 use crate::ids::V3Revision;
@@ -161,23 +160,7 @@ impl Audience {
     }
 }
 
-impl Event {
-    /// This history record without its v3 fields, as responses and v2 watches carry it.
-    #[must_use]
-    pub fn to_v2(self: &Arc<Self>) -> Arc<Self> {
-        match self.tag() {
-            Some(_) => self.with_audience(self.audience.v2()),
-            None => self.clone(),
-        }
-    }
-
-    pub(super) fn with_audience(&self, audience: Audience) -> Arc<Self> {
-        Arc::new(Self {
-            audience,
-            ..self.clone()
-        })
-    }
-
+impl Event<Stored> {
     pub(super) const fn tag(&self) -> Option<&RevisionTag> {
         self.audience.tag()
     }
@@ -185,10 +168,6 @@ impl Event {
     /// The store's v3 revision after this record; 0 before cluster format 3.
     pub(super) fn v3_revision(&self) -> V3Revision {
         self.tag().map_or(0, |tag| tag.revision)
-    }
-
-    pub(super) fn effect(&self) -> Effect {
-        self.tag().map_or(Effect::None, |tag| tag.effect)
     }
 
     pub(super) fn key_before(&self) -> Option<Key> {

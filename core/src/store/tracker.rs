@@ -6,7 +6,8 @@ use core::mem;
 
 use super::key::Key;
 use super::record::Record;
-use super::row::{Row, RowKey, hash_and_size, hash_and_size_with};
+use super::row::{Row, RowKey, hash_and_size};
+use super::valued::{Scheme, SplitRow, Valued};
 
 const SCRATCH_MAX: usize = 1 << 16;
 const ERASED_PART_ROWS: usize = 1024;
@@ -18,15 +19,60 @@ const ERASED_PART_ROWS: usize = 1024;
 #[derive(Clone, Debug, Default)]
 pub(super) struct ChangeTracker {
     hash: u128,
+    scheme: Scheme,
+    /// Until the scheme is `Digests`: what switching to it adds to the keys' part of `hash`.
+    /// Hashing all keys again at that moment would take so long that the member missed heartbeats.
+    switch: u128,
     bytes: u64,
     changed: ChangedRows,
     scratch: Vec<u8>,
 }
 
+/// The contribution of keys to the state hash under each scheme, and their encoded size.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct KeySums {
+    of_bytes: u128,
+    of_digests: u128,
+    bytes: u64,
+}
+
+impl KeySums {
+    /// The sums of one key, for a store whose scheme is `scheme` or a later one.
+    pub(super) fn of(name: &RowKey, key: &Key, scheme: Scheme, scratch: &mut Vec<u8>) -> Self {
+        let (of_digests, bytes) = key.hash(name, Scheme::Digests, scratch);
+        let of_bytes = match scheme {
+            Scheme::Bytes => key.hash(name, scheme, scratch).0,
+            Scheme::Digests => 0,
+        };
+        Self {
+            of_bytes,
+            of_digests,
+            bytes,
+        }
+    }
+
+    pub(super) const fn add(&mut self, other: Self) {
+        self.of_bytes = self.of_bytes.wrapping_add(other.of_bytes);
+        self.of_digests = self.of_digests.wrapping_add(other.of_digests);
+        self.bytes += other.bytes;
+    }
+
+    const fn by(self, scheme: Scheme) -> u128 {
+        match scheme {
+            Scheme::Bytes => self.of_bytes,
+            Scheme::Digests => self.of_digests,
+        }
+    }
+
+    const fn switch(self, scheme: Scheme) -> u128 {
+        self.of_digests.wrapping_sub(self.by(scheme))
+    }
+}
+
 /// The rows to write and to delete.
 #[derive(Clone, Debug, Default)]
 pub struct ChangedRows {
-    written: BTreeMap<RowKey, Row>,
+    written: BTreeMap<RowKey, Written>,
     /// The deleted rows, unsorted and with duplicates. One that is in `written` was written again.
     ///
     /// A map would take more memory than a deleted key frees. The list is in parts, so that growing
@@ -34,10 +80,29 @@ pub struct ChangedRows {
     erased: Vec<Vec<RowKey>>,
 }
 
+/// The new content of a row.
+#[derive(Clone, Debug)]
+pub(crate) enum Written {
+    Row(Row),
+    /// A key from cluster format 3 on, as the record that wrote it.
+    Key(Record),
+}
+
+impl Written {
+    pub(super) fn split(&self) -> SplitRow {
+        match self {
+            Self::Row(row) => row.encode().into(),
+            Self::Key(record) => {
+                let key = record.event().key_after();
+                key.expect("the record is tagged").split()
+            }
+        }
+    }
+}
+
 impl ChangedRows {
-    /// The changes, sorted by key and without duplicates. `None` deletes a row. From cluster format
-    /// 3 on, a key is represented by the event that wrote it.
-    pub fn iter(&self) -> impl Iterator<Item = (&RowKey, Option<&Row>)> {
+    /// The changes, sorted by key and without duplicates. `None` deletes a row.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&RowKey, Option<&Written>)> {
         let mut erased = Vec::with_capacity(self.len() - self.written.len());
         erased.extend(self.erased.iter().flatten());
         erased.sort_unstable();
@@ -68,7 +133,7 @@ impl ChangedRows {
     }
 
     pub(super) fn write(&mut self, key: RowKey, row: Row) {
-        self.written.insert(key, row);
+        self.written.insert(key, Written::Row(row));
     }
 
     fn erase(&mut self, key: RowKey) {
@@ -91,34 +156,47 @@ impl ChangeTracker {
         let old_bytes = old.map_or(0, |row| self.hash_remove(&key, &row));
         let new_bytes = new.as_ref().map_or(0, |row| self.hash_add(&key, row));
         match new {
-            Some(row) => self.save(key, row),
+            Some(row) => self.changed.write(key, row),
             None => self.erase(key),
         }
         (old_bytes, new_bytes)
     }
 
     pub(super) fn add_key(&mut self, name: &RowKey, key: &Key) {
-        let (hash, length) =
-            hash_and_size_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
-        self.add(hash);
-        self.bytes += length;
+        let sums = self.hash_key(name, key);
+        self.add_hashed(sums);
     }
 
-    /// Adds a row of `bytes` whose hash is already known, without queuing it.
-    pub(super) fn add_hashed(&mut self, hash: u128, bytes: u64) {
-        self.add(hash);
-        self.bytes += bytes;
+    /// Adds keys whose hashes are already known, without queuing them.
+    pub(super) fn add_hashed(&mut self, sums: KeySums) {
+        self.add(sums.by(self.scheme));
+        self.switch = self.switch.wrapping_add(sums.switch(self.scheme));
+        self.bytes += sums.bytes;
     }
 
     pub(super) fn subtract_key(&mut self, name: &RowKey, key: &Key) {
-        let (hash, length) =
-            hash_and_size_with(name, &mut self.scratch, |bytes| key.encode_into(bytes));
-        self.subtract(hash);
-        self.bytes = self.bytes.saturating_sub(length);
+        let sums = self.hash_key(name, key);
+        self.subtract(sums.by(self.scheme));
+        self.switch = self.switch.wrapping_sub(sums.switch(self.scheme));
+        self.bytes = self.bytes.saturating_sub(sums.bytes);
     }
 
-    pub(super) fn save(&mut self, key: RowKey, row: Row) {
-        self.changed.write(key, row);
+    fn hash_key(&mut self, name: &RowKey, key: &Key) -> KeySums {
+        KeySums::of(name, key, self.scheme, &mut self.scratch)
+    }
+
+    pub(super) const fn scheme(&self) -> Scheme {
+        self.scheme
+    }
+
+    /// Hashes keys and further events by their digests. The open slice must be empty.
+    pub(super) fn switch_to_digests(&mut self) {
+        self.hash = self.hash.wrapping_add(mem::take(&mut self.switch));
+        self.scheme = Scheme::Digests;
+    }
+
+    pub(super) fn save(&mut self, key: RowKey, row: Written) {
+        self.changed.written.insert(key, row);
     }
 
     /// Adds a row to the hash without queuing it, and returns its encoded size.
@@ -137,8 +215,8 @@ impl ChangeTracker {
 
     /// A record's contribution to the state hash, and its encoded size.
     pub(super) fn hash_record(&mut self, record: &Record) -> (u128, u64) {
-        let (key, scratch) = (RowKey::Event(record.id()), &mut self.scratch);
-        let result = hash_and_size_with(&key, scratch, |bytes| record.encode_into(bytes));
+        let event = record.event();
+        let result = event.hash(&RowKey::Event(event.id), self.scheme, &mut self.scratch);
         self.trim_scratch();
         result
     }

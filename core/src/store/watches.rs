@@ -11,6 +11,7 @@
 
 mod catch_up;
 mod fan_out;
+mod held;
 mod intervals;
 mod key_index;
 mod ranges;
@@ -33,6 +34,7 @@ use crate::protocol::{EndReason, Failover, Path};
 use crate::time::Instant;
 use crate::work::Meter;
 use fan_out::FanOut;
+use held::{Held, Queued};
 use key_index::KeyIndexes;
 use ranges::{Ranges, position};
 use search::Searched;
@@ -169,7 +171,8 @@ pub struct Watches {
     /// The last large revision that was copied from its slice, while a watch holds it.
     last_copy: Option<Weak<[Record]>>,
     ranges: Ranges,
-    ready: VecDeque<WatchOutput>,
+    ready: VecDeque<Queued>,
+    held: Held,
     /// Watches that were closed while `ready` may still hold output for them.
     unwatched: BTreeSet<WatchId>,
     /// Whether to refuse the next watch, because the member is shutting down or wants that client
@@ -202,6 +205,7 @@ impl Watches {
             last_copy: None,
             ranges: Ranges::default(),
             ready: VecDeque::new(),
+            held: Held::default(),
             unwatched: BTreeSet::new(),
             stopping: false,
             next_failover: Failover::default(),
@@ -234,14 +238,14 @@ impl Watches {
         };
         if let Some(reason) = reason {
             let resume = next;
-            self.ready.push_back(WatchOutput::End {
+            self.send(WatchOutput::End {
                 watch,
                 reason,
                 resume,
             });
             return;
         }
-        self.ready.push_back(WatchOutput::Watching { watch });
+        self.send(WatchOutput::Watching { watch });
         // If the key has not changed since `next`, history holds nothing for this watch. Skipping
         // the scan keeps repeated long polls on an idle key cheap.
         let changed = store.key_changed(&filter.path);
@@ -291,7 +295,7 @@ impl Watches {
         if let Some(cursor) = self.cursors.get(&watch) {
             let next = self.first_unoffered(cursor);
             match cursor.filter {
-                Target::Path(_) => self.ready.push_back(WatchOutput::Progress { watch, next }),
+                Target::Path(_) => self.send(WatchOutput::Progress { watch, next }),
                 Target::Range { stream, .. } if self.is_caught_up(watch) => {
                     let revision = self.ranges.seen;
                     self.ranges
@@ -305,6 +309,7 @@ impl Watches {
     /// Closes a watch and suppresses its pending output. An unknown ID is ignored.
     pub fn unwatch(&mut self, watch: WatchId) {
         self.remove(watch);
+        self.held.forget(watch);
         if !self.ready.is_empty() {
             self.unwatched.insert(watch);
         }
@@ -464,8 +469,13 @@ impl Watches {
         if self.ready.is_empty() {
             self.scan(store);
         }
-        while let Some(mut output) = self.ready.pop_front() {
-            if self.retain_open_recipients(&mut output) {
+        if let Some(output) = self.held.release() {
+            return Some(output);
+        }
+        while let Some(mut item) = self.ready.pop_front() {
+            let is_open =
+                self.unwatched.is_empty() || item.retain(|it| !self.unwatched.contains(it));
+            if is_open && let Some(output) = self.held.pass(item) {
                 return Some(output);
             }
         }
@@ -483,27 +493,15 @@ impl Watches {
         }
     }
 
-    /// Removes closed watches from `output`, and returns whether it still has a recipient.
-    fn retain_open_recipients(&self, output: &mut WatchOutput) -> bool {
-        if self.unwatched.is_empty() {
-            return true;
-        }
-        match output {
-            WatchOutput::Notify { watches, .. } => {
-                watches.retain(|watch| !self.unwatched.contains(watch));
-                !watches.is_empty()
-            }
-            WatchOutput::Watching { watch }
-            | WatchOutput::Progress { watch, .. }
-            | WatchOutput::End { watch, .. } => !self.unwatched.contains(watch),
-            WatchOutput::ReadHistory { .. } => true,
-        }
+    fn send(&mut self, output: WatchOutput) {
+        self.ready.push_back(Queued::Ready(output));
     }
 
     /// Whether another poll would make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
         !self.ready.is_empty()
+            || self.held.can_release()
             || !self.lagging.is_empty()
             || self.fan_outs.iter().any(|it| it.is_behind)
             || self.ranges.has_work()
@@ -513,7 +511,7 @@ impl Watches {
     #[must_use]
     pub fn is_live(&self, watch: WatchId) -> bool {
         let cursor = self.cursors.get(&watch);
-        cursor.is_some_and(|cursor| cursor.state == State::Live)
+        cursor.is_some_and(|cursor| cursor.state == State::Live) && !self.held.has(watch)
     }
 
     /// The number of history slices on disk that watches are reading or waiting for.
@@ -593,7 +591,7 @@ impl Watches {
             return self.remove(watch);
         }
         let resume = self.first_unoffered(&self.cursors[&watch]);
-        self.ready.push_back(WatchOutput::End {
+        self.send(WatchOutput::End {
             watch,
             reason,
             resume,

@@ -12,7 +12,9 @@ use super::event::{Action, Audience, Event, NodeState};
 use super::key::Key;
 use super::keyspace::{Changed, DirectoryRow, KeyRow, NodeRef};
 use super::lease::LeaseRow;
+use super::residency::OPERANDS_LOADED;
 use super::tag::{Effect, Meta, RevisionTag, Visibility};
+use super::{Record, Stored};
 use crate::ids::{ChangeId, LeaseId};
 use crate::protocol::{
     Append, Compare, Content, Delete, GuardedWrite, Path, Put, Refusal, Value, When,
@@ -22,7 +24,7 @@ use crate::time::Duration;
 struct WriteResult<'a> {
     path: &'a Path,
     /// The value of a key, `None` for a directory.
-    value: Option<Value>,
+    value: Option<Stored>,
     ttl: Option<Duration>,
     action: Action,
     audience: Audience,
@@ -88,13 +90,15 @@ impl Store {
         let mut written = WriteResult {
             before: found.and_then(NodeRef::meta),
             path: &put.path,
-            value: previous.as_ref().and_then(|node| node.value.clone()),
+            value: previous
+                .as_ref()
+                .and_then(|node| Some(self.kept_value(node.value.as_ref()?))),
             ttl: put.ttl,
             action: Action::Set,
             audience: Audience::Everyone,
         };
         match &put.content {
-            Content::Value(value) => written.value = Some(value.clone()),
+            Content::Value(value) => written.value = Some(self.new_value(value.clone())),
             Content::Directory => written.value = None,
             Content::Kept => written.audience = Audience::Nobody,
         }
@@ -114,7 +118,7 @@ impl Store {
         }
         let written = WriteResult {
             path,
-            value,
+            value: value.map(|value| self.new_value(value)),
             ttl,
             action: Action::Create,
             before: None,
@@ -147,7 +151,11 @@ impl Store {
         }
     }
 
-    fn replace(&mut self, written: WriteResult<'_>, previous: Option<NodeState>) -> Arc<Event> {
+    fn replace(
+        &mut self,
+        written: WriteResult<'_>,
+        previous: Option<NodeState<Stored>>,
+    ) -> Arc<Event> {
         let (path, id) = (written.path, self.next_change());
         match &previous {
             // A directory replaces a key. Keys are in another table, so remove the old one there.
@@ -184,10 +192,10 @@ impl Store {
         let changed = Changed::new(old.changed().created(), id);
         let lease = self.grant(&put.path, put.ttl, changed.created());
         let (value, audience) = match &put.content {
-            Content::Value(value) => (value.clone(), Audience::Everyone),
+            Content::Value(value) => (self.new_value(value.clone()), Audience::Everyone),
             // v2 ignores `dir` on an existing key, and so sets the value to empty.
-            Content::Directory => (Value::default(), Audience::Everyone),
-            Content::Kept => (old.value.clone(), Audience::Nobody),
+            Content::Directory => (Stored::default(), Audience::Everyone),
+            Content::Kept => (self.kept_value(&old.value), Audience::Nobody),
         };
         let written = WriteResult {
             before: Some(old.meta()),
@@ -236,7 +244,7 @@ impl Store {
         id: ChangeId,
         changed: Changed,
         lease: Option<NonZeroU64>,
-        previous: Option<NodeState>,
+        previous: Option<NodeState<Stored>>,
     ) -> Arc<Event> {
         let node = NodeState {
             value: written.value,
@@ -244,7 +252,7 @@ impl Store {
             modified: changed.modified(),
             lease: lease.map(|id| self.leases.table().lease(LeaseId(id.get()))),
         };
-        let event = Arc::new(Event {
+        let stored = Event {
             id,
             at: self.clock,
             action: written.action,
@@ -252,9 +260,10 @@ impl Store {
             path: written.path.clone(),
             node,
             previous,
-        });
+        };
+        let event = Arc::new(stored.try_map(Stored::resident).expect(OPERANDS_LOADED));
         if self.has_v3() {
-            self.publish_versioned(&event, written.before);
+            self.publish_versioned(stored, written.before);
             return event;
         }
         if let Some(value) = event.node.value.clone() {
@@ -273,12 +282,12 @@ impl Store {
                 },
             );
         }
-        self.record(event.clone().into());
+        self.record(stored.into());
         self.v2_index = id.revision;
         event
     }
 
-    fn publish_versioned(&mut self, event: &Event, before: Option<Meta>) {
+    fn publish_versioned(&mut self, mut event: Event<Stored>, before: Option<Meta>) {
         let is_refresh = event.audience == Audience::Nobody;
         let effect = match (event.node.is_directory(), before) {
             (true, None) => Effect::None,
@@ -291,11 +300,13 @@ impl Store {
         let revision = self.v3.revision + i64::from(effect != Effect::None);
         let mut tag = RevisionTag::new(Visibility::of(!is_refresh), effect, revision, before);
         tag.by_v2 = true;
-        let row = event.with_audience(Audience::Versioned(tag));
-        if !row.node.is_directory() {
-            self.keyspace.put_versioned(&mut self.tracker, &row, true);
+        event.audience = Audience::Versioned(tag);
+        let is_key = !event.node.is_directory();
+        let record = Record::from(event);
+        if is_key {
+            (self.keyspace).put_versioned(&mut self.tracker, &record, true);
         }
-        self.record_versioned(row.into());
+        self.record_versioned(record);
     }
 
     pub(super) const fn next_change(&self) -> ChangeId {
@@ -321,7 +332,7 @@ impl Store {
         NonZeroU64::new(id.0)
     }
 
-    pub(super) fn release(&mut self, node: &NodeState) {
+    pub(super) fn release(&mut self, node: &NodeState<Stored>) {
         if let Some(lease) = node.lease.filter(|lease| lease.id >= LeaseId::PRIVATE) {
             self.leases
                 .detach(&mut self.tracker, lease.id, node.created);
@@ -331,7 +342,7 @@ impl Store {
 
 /// Checks a key against `compare`. All conditions that are present must hold.
 pub(super) fn compare_with(row: &Key, compare: &Compare) -> Result<(), Refusal> {
-    let found = &row.value;
+    let found = &row.value.resident().expect(OPERANDS_LOADED);
     let value = compare.value.as_ref().filter(|expected| *expected != found);
     let index = row.changed().modified().index();
     let modified = compare.modified.filter(|&expected| expected != index);

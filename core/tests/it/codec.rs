@@ -340,6 +340,7 @@ fn snapshot_frames() -> Vec<(&'static str, SnapshotFrame)> {
         bytes,
     };
     let header = SnapshotHeader {
+        packing: None,
         last: id(300, 3),
         hash: u128::MAX,
         slices: vec![slice(2, Some(300)), slice(9, None)],

@@ -40,6 +40,7 @@ fn header(index: u64) -> SnapshotHeader {
         bytes: content.map(|content| content.len() as u64),
     });
     SnapshotHeader {
+        packing: None,
         last: id(index, 1),
         hash: 7,
         slices: slices.collect(),
@@ -316,6 +317,7 @@ fn a_receiver_keeps_its_copy_of_a_slice_that_the_sender_has_lost() {
         bytes,
     });
     let header = SnapshotHeader {
+        packing: None,
         last: id(9, 1),
         hash: 0,
         slices: slices.collect(),

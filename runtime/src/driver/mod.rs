@@ -486,7 +486,10 @@ impl Driver {
     fn handle_output(&mut self, now: Instant, output: Output) {
         // The data about to be written may need a newer format. The workers record that in the data
         // directory first, so that an older release refuses to open it.
-        if matches!(output, Output::Persist(_) | Output::Checkpoint(_)) {
+        if matches!(
+            output,
+            Output::Persist(_) | Output::Checkpoint(_) | Output::InstallSnapshot { .. }
+        ) {
             self.shared
                 .storage
                 .format_gate
@@ -517,6 +520,13 @@ impl Driver {
             Output::PurgeTables { index } => self.workers.send(CheckpointMail::Purge(index)),
             Output::SendSnapshot { to } => self.workers.send(CheckpointMail::PinSnapshot(to)),
             Output::DropSnapshot { last } => self.workers.send(CheckpointMail::Discard(last)),
+            Output::InstallSnapshot { last } => self.workers.send(CheckpointMail::Install(last)),
+            Output::ReadValues(request) => {
+                let inbox = Arc::clone(&self.shared.inbox);
+                tokio::task::spawn_blocking(move || {
+                    let _ = inbox.send(Mail::Input(Input::ValuesRead(request.serve())));
+                });
+            }
             Output::ReadHistory { slice } => self.workers.read(self.replica.history_request(slice)),
             Output::Reply { request, result } => {
                 self.finish_join(request, &result);

@@ -14,13 +14,22 @@ use crate::metrics::gauge;
 
 pub(super) const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(crate) fn policy(options: &Options) -> Policy {
+/// The live data may take this fraction of the disk. History and garbage need the rest, and a
+/// received snapshot is a second copy.
+const DISK_DIVISOR: u64 = 4;
+
+/// `disk_bytes` is the size of the data directory's file system, if that is known.
+pub(crate) fn policy(options: &Options, disk_bytes: Option<u64>) -> Policy {
     let mut policy = Policy::production(&options.core, options.reserve_bytes);
     policy.quota_bytes = options.quota_bytes;
     policy.auto_compaction = options.auto_compaction;
     policy.scales_checkpoints = options.scales_checkpoints;
     policy.leader_priority = options.leader_priority;
     policy.memory = options.memory;
+    policy.has_default_quota = options.has_default_quota;
+    // What the quota has allowed before cluster format 6 must stay allowed.
+    let disk_bytes = disk_bytes.map(|bytes| bytes / DISK_DIVISOR);
+    policy.disk_bytes = disk_bytes.max(options.quota_bytes);
     policy
 }
 
@@ -42,7 +51,13 @@ impl Driver {
         self.shared.storage.history.follow_plan(plan);
         space.view_bytes.store(plan.view_bytes, Relaxed);
         let was_live = space.live_bytes.swap(store.live_bytes(), Relaxed);
-        space.alarm().on_size(store.live_bytes(), space.quota_bytes);
+        let quota = self.replica.disk_quota_bytes();
+        space.quota_bytes.store(quota.unwrap_or(0), Relaxed);
+        space
+            .alarm()
+            .on_size(store.live_bytes(), space.quota_bytes());
+        metrics.cold_keys.set(gauge(store.cold_key_count()));
+        metrics.cached_bytes.set(gauge(store.cached_bytes()));
         // The count of displaced bytes restarts when a received snapshot replaces the whole store.
         // All previously live bytes then count as displaced.
         let displaced = store.displaced_bytes().checked_sub(self.displaced_bytes);
@@ -68,7 +83,7 @@ impl Driver {
             alarm.on_refusal();
             drop(alarm);
             if let Some(suppressed) = self.quota_log.admit(Instant::now()) {
-                let advice = match self.replica.policy().quota_bytes == Some(quota) {
+                let advice = match self.replica.disk_quota_bytes() == Some(quota) {
                     true => "by the quota; delete keys or raise --quota-backend-bytes",
                     false => "because the keys fill the memory; delete keys or add memory",
                 };

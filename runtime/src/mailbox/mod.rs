@@ -20,7 +20,7 @@ use quorate_core::hash_check::Alarm;
 use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::replica::Impairment;
 use quorate_core::replica::{self, Input, ReplyBody};
-use quorate_core::store::{Auth, Body, Command, Filter, Header, Listing, Query, Response};
+use quorate_core::store::{Auth, Command, Filter, Header, Listing, Query, Response};
 use quorate_core::{BootstrapRecord, Duration, Failover, NodeId, RequestError, V2Index, WatchId};
 use quorate_storage::replaced::Successor;
 use quorate_storage::snapshot::SnapshotSource;
@@ -206,7 +206,8 @@ pub struct LazyRead {
 #[derive(Debug)]
 pub(crate) enum Reply {
     Plain(oneshot::Sender<Result<Response, RequestError>>),
-    Read(oneshot::Sender<Result<LazyRead, RequestError>>),
+    /// With the reply to a read goes its [`LazyRead::age`].
+    Read(oneshot::Sender<Result<(replica::Reply, Option<Duration>), RequestError>>),
     V3(v3::V3Reply),
 }
 
@@ -218,7 +219,7 @@ impl Reply {
     ) {
         match self {
             Self::Plain(reply) => {
-                let _ = reply.send(result.map(replica::Reply::into_response));
+                let _ = reply.send(result.and_then(replica::Reply::into_response));
             }
             Self::V3(reply) => {
                 let _ = reply.send(result.and_then(|it| {
@@ -229,20 +230,7 @@ impl Reply {
                 }));
             }
             Self::Read(reply) => {
-                let _ = reply.send(result.and_then(|it| {
-                    let ReplyBody::Found { node, children } = it.body else {
-                        return Err(RequestError::Dropped);
-                    };
-                    let response = Response {
-                        header: it.header,
-                        body: Body::Found(node),
-                    };
-                    Ok(LazyRead {
-                        response,
-                        listing: children,
-                        age: age(),
-                    })
-                }));
+                let _ = reply.send(result.map(|it| (it, age())));
             }
         }
     }

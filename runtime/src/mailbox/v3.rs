@@ -16,7 +16,9 @@ use crate::util::fair_semaphore::FairSemaphore;
 const SCANS_MAX: usize = 8;
 /// The same for scans that read history from disk.
 const DISK_SCANS_MAX: usize = 2;
-/// Extra scans of either kind, for users or connections that have none running.
+/// The same for reads of a few cold values, which mostly wait for the disk.
+const VALUE_READS_MAX: usize = 32;
+/// Extra scans of each kind, for users or connections that have none running.
 const SPARE_SCANS: usize = 2;
 /// The most concurrent reads for backups. They have their own limit, so they never wait for a
 /// client's read.
@@ -80,6 +82,7 @@ pub(crate) struct V3Shared {
     next_id: AtomicU64,
     pub(crate) scans: FairSemaphore,
     pub(crate) history_scans: FairSemaphore,
+    pub(crate) value_reads: FairSemaphore,
     pub(crate) backup_reads: Arc<Semaphore>,
     pub(crate) queued_scans: Semaphore,
 }
@@ -92,6 +95,7 @@ impl V3Shared {
             next_id: AtomicU64::new(FIRST_ID),
             scans: FairSemaphore::new(SCANS_MAX, SPARE_SCANS),
             history_scans: FairSemaphore::new(DISK_SCANS_MAX, SPARE_SCANS),
+            value_reads: FairSemaphore::new(VALUE_READS_MAX, SPARE_SCANS),
             backup_reads: Arc::new(Semaphore::new(BACKUP_READS_MAX)),
             queued_scans: Semaphore::new(QUEUED_SCANS_MAX),
         }

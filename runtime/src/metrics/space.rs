@@ -17,6 +17,9 @@ metrics! {
             => "etcd_mvcc_db_total_size_in_use_in_bytes", "The same as quorate_live_bytes";
         memory_needed: Gauge => "quorate_memory_needed_bytes",
             "Estimated memory for the live data under load and during a snapshot transfer";
+        cold_keys: Gauge => "quorate_cold_keys", "Keys whose values are only on disk";
+        cached_bytes: Gauge => "quorate_value_cache_bytes",
+            "Size of the values in memory that could be left on disk";
         row_bytes: Gauge => "quorate_table_row_bytes",
             "Bytes of current rows in the tables, as of the last checkpoint";
         oldest_index: Gauge => "quorate_history_oldest_index",

@@ -163,7 +163,7 @@ impl Node {
     /// The quota for live data, if there is one.
     #[must_use]
     pub fn quota_bytes(&self) -> Option<u64> {
-        self.shared.space.quota_bytes
+        self.shared.space.quota_bytes()
     }
 
     /// The total bytes that writes have overwritten, removed or copied in memory. Its growth since

@@ -130,11 +130,9 @@ impl Node {
             (store.clone(), partial)
         });
         let (mut store, partial) = copy.await?;
-        let finish = spawn_blocking(move || {
-            store.replay_log(&partial);
-            store
-        });
-        finish.await.map_err(|_| RequestError::Stopping)
+        let finish = spawn_blocking(move || store.replay_log(&partial).ok().map(|()| store));
+        // An entry that has begun has its operands.
+        finish.await.ok().flatten().ok_or(RequestError::Stopping)
     }
 
     /// The state after this member's whole log, or `None` if it has never received any data. It

@@ -177,7 +177,7 @@ impl History {
     }
 
     fn load(&self, slice: SliceId) -> Result<SliceEvents, HistoryLost> {
-        Ok(self.reader().outline(slice)?.rows)
+        self.reader().events(slice)
     }
 
     fn reader(&self) -> impl SliceReader {

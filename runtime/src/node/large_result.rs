@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use quorate_core::store::Unreadable;
 use quorate_core::store::v3::{Call, Error, Outcome, Reply, Request};
 use quorate_core::{Index, RequestError};
 use tokio::sync::oneshot;
@@ -45,6 +46,8 @@ impl LargeResult {
     ) -> Self {
         let slots = if outcome.reads_disk() {
             &node.shared.v3.history_scans
+        } else if outcome.small_read_bytes().is_some() {
+            &node.shared.v3.value_reads
         } else {
             &node.shared.v3.scans
         };
@@ -80,8 +83,13 @@ impl LargeResult {
     ) -> Built<C> {
         let slot = self.slot(owner.clone()).await?;
         let (header, outcome) = self.take_snapshot().await?;
-        let measured = spawn_blocking(move || (outcome.evaluation_bytes(), outcome));
-        let (bytes, outcome) = measured.await.or(Err(RequestError::Dropped))?;
+        let (bytes, outcome) = match outcome.small_read_bytes() {
+            Some(bytes) => (bytes, outcome),
+            None => {
+                let measured = spawn_blocking(move || (outcome.evaluation_bytes(), outcome));
+                measured.await.or(Err(RequestError::Dropped))?
+            }
+        };
         self.snapshot = Some((header, outcome));
         let mut reserving = pin!(reserve(bytes));
         let (slot, reservation) = tokio::select! {
@@ -111,7 +119,7 @@ impl LargeResult {
             .await
             .ok()
             .and_then(Result::ok);
-        Ok(built.ok_or(RequestError::Dropped)??)
+        built.ok_or(RequestError::Dropped)?
     }
 
     /// Waits for a slot, unless none becomes free for too long, as when the disk hangs.
@@ -172,11 +180,19 @@ pub(super) fn evaluate(
     shared: &Shared,
     outcome: Outcome,
     is_wanted: &dyn Fn() -> bool,
-) -> Result<Reply, Error> {
+) -> Result<Reply, V3Error> {
     let files = &shared.storage.history;
     let (reply, view) = outcome.evaluate_from(is_wanted, &mut files.reader(is_wanted));
     if let Some(view) = view {
         let _ = shared.inbox.send(Mail::V3(V3Mail::Cache(Box::new(view))));
     }
-    reply
+    // The store's error cannot name the file, so report the one that has just failed.
+    let is_unreadable = matches!(reply, Err(Error::Unreadable));
+    match is_unreadable
+        .then(|| files.values.load().read_error())
+        .flatten()
+    {
+        Some(cause) => Err(V3Error::Unreadable(Unreadable(cause))),
+        None => Ok(reply?),
+    }
 }

@@ -77,14 +77,18 @@ impl Node {
     pub async fn read(&self, query: Query) -> Result<Response, RequestError> {
         let mut read = self.read_lazy(query).await?;
         if let (Body::Found(tree), Some(listing)) = (&mut read.response.body, read.listing) {
-            let is_large = listing.size_hint().1 > Some(INLINE_NODES_MAX);
-            tree.children = match Handle::try_current() {
-                Ok(runtime) if is_large => {
+            let is_small = listing.size_hint().1 <= Some(INLINE_NODES_MAX);
+            let resident = is_small.then(|| listing.clone().without_disk().into_children());
+            let children = match (resident, Handle::try_current()) {
+                (Some(Ok(children)), _) => Ok(children),
+                (_, Ok(runtime)) => {
                     let collecting = runtime.spawn_blocking(|| listing.into_children());
                     collecting.await.map_err(|_| RequestError::Stopping)?
                 }
-                _ => listing.into_children(),
+                (_, Err(_)) => listing.into_children(),
             };
+            let header = read.response.header;
+            tree.children = children.map_err(|error| RequestError::Store { header, error })?;
         }
         Ok(read.response)
     }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use quorate_core::replica::ReplyBody;
 use quorate_core::store::v3::Call;
+use quorate_core::store::{Body, ColdKey, Response, Tree};
 use quorate_core::store::{Consistency, Filter, Header, Path, Query, Snapshot, Store};
 use quorate_core::{Failover, Index, RequestError, V2Index};
 use tokio::sync::oneshot;
@@ -51,7 +53,30 @@ impl Node {
             reply,
             failover: self.failover,
         })?;
-        response.await.unwrap_or(Err(RequestError::Dropped))
+        let (reply, age) = response.await.unwrap_or(Err(RequestError::Dropped))?;
+        let header = reply.header;
+        let (node, listing) = match reply.body {
+            ReplyBody::Found { node, children } => (node, children),
+            ReplyBody::Cold(key) => (Box::pin(self.read_cold(header, key)).await?, None),
+            ReplyBody::Done | ReplyBody::Changed(_) | ReplyBody::V3(_) | _ => {
+                return Err(RequestError::Dropped);
+            }
+        };
+        let body = Body::Found(node);
+        Ok(LazyRead {
+            response: Response { header, body },
+            listing,
+            age,
+        })
+    }
+
+    async fn read_cold(&self, header: Header, key: ColdKey) -> Result<Tree, RequestError> {
+        let read = run_in_turn(&self.shared.v3.value_reads, Owner::Client(None), || {
+            key.read()
+        });
+        let read = timeout(self.shared.request_timeout, read).await;
+        let read = read.ok().flatten().ok_or(RequestError::Dropped)?;
+        read.map_err(|error| RequestError::Store { header, error })
     }
 
     /// A snapshot of what this member has applied. It is linearizable after [`Node::catch_up`].

@@ -7,6 +7,7 @@
 use std::any::Any;
 use std::time::Duration;
 
+use quorate_core::store::Unreadable;
 use quorate_core::store::v3::{Call, Error, Outcome, Reply};
 use quorate_core::{Index, RequestError};
 use tokio::sync::oneshot;
@@ -44,6 +45,9 @@ pub enum V3Error {
     /// It failed for a reason that v2 requests share.
     #[error(transparent)]
     Request(#[from] RequestError),
+    /// A value cannot be read from this member's disk.
+    #[error(transparent)]
+    Unreadable(Unreadable),
 }
 
 impl Node {

@@ -1,6 +1,7 @@
 //! The client's end of a v3 watch stream: many watches that share one ordered queue.
 
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -9,6 +10,7 @@ use quorate_core::store::Auth;
 use quorate_core::store::v3::{Notification, Watch, WatchUpdate};
 use quorate_core::{Index, RequestError, WatchId};
 use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::Node;
 use crate::mailbox::Mail;
@@ -23,6 +25,9 @@ pub struct WatchChannel {
     stream: u64,
     backlog: BacklogReader,
     updates: mpsc::UnboundedReceiver<Update>,
+    loads_values: bool,
+    /// The next notification, while its cold values are read.
+    loading: Option<JoinHandle<Notification>>,
 }
 
 /// A set of v3 watches, named by IDs that the caller chooses. Dropping it closes them.
@@ -52,6 +57,8 @@ impl WatchChannel {
             node: node.clone(),
             stream: node.shared.v3.next_id(),
             updates,
+            loads_values: true,
+            loading: None,
         };
         channel.post(V3Mail::OpenStream(channel.stream, sender, backlog));
         channel
@@ -69,6 +76,11 @@ impl WatchChannel {
         self.backlog.record_progress();
     }
 
+    /// Leaves it to the caller to read the cold values of a batch, which it can do bit by bit.
+    pub const fn leave_values_cold(&mut self) {
+        self.loads_values = false;
+    }
+
     /// The next notification; `None` once the member has stopped. Cancel-safe.
     pub async fn recv(&mut self) -> Option<Notification> {
         poll_fn(|context| self.poll_recv(context)).await
@@ -76,20 +88,54 @@ impl WatchChannel {
 
     /// As [`WatchChannel::recv`], for hand-written futures.
     pub fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Option<Notification>> {
-        self.backlog.current = None;
-        self.updates.poll_recv(context).map(|it| self.unpack(it))
+        while self.loading.is_none() {
+            self.backlog.current = None;
+            let Some(update) = ready!(self.updates.poll_recv(context)) else {
+                return Poll::Ready(None);
+            };
+            if let Some(notification) = self.unpack(update) {
+                return Poll::Ready(Some(notification));
+            }
+        }
+        let loaded = self.loading.as_mut().map(|it| Pin::new(it).poll(context));
+        let loaded = ready!(loaded.expect("the loop has ended")).ok();
+        self.loading = None;
+        if let Some(Notification {
+            watch: Some(watch),
+            update: WatchUpdate::Ended(_),
+            ..
+        }) = loaded
+        {
+            self.send(WatchControl::Close(watch));
+        }
+        Poll::Ready(loaded)
     }
 
     /// The next notification, if one is ready.
     pub fn try_recv(&mut self) -> Option<Notification> {
-        let update = self.updates.try_recv().ok();
+        if self.loading.is_some() {
+            return None;
+        }
+        let update = self.updates.try_recv().ok()?;
         self.unpack(update)
     }
 
-    fn unpack(&mut self, update: Option<Update>) -> Option<Notification> {
-        let (notification, unread) = update?;
+    /// Returns the notification, unless its values must be read first.
+    fn unpack(&mut self, (mut notification, unread): Update) -> Option<Notification> {
         self.backlog.current = unread;
-        Some(notification)
+        let is_cold = matches!(&notification.update, WatchUpdate::Events(it) if it.may_read_disk());
+        if !is_cold || !self.loads_values {
+            return Some(notification);
+        }
+        self.loading = Some(spawn_blocking(move || {
+            if let WatchUpdate::Events(batch) = &mut notification.update
+                && let Err(reason) = batch.load(u64::MAX)
+            {
+                notification.update = WatchUpdate::Ended(reason);
+            }
+            notification
+        }));
+        None
     }
 
     fn post(&self, mail: V3Mail) {
@@ -134,7 +180,7 @@ impl WatchLink for WatchChannel {
     }
 
     fn unread(&self) -> usize {
-        self.updates.len()
+        self.updates.len() + usize::from(self.loading.is_some())
     }
 
     fn auth(&self) -> Arc<Auth> {

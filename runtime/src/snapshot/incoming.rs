@@ -95,7 +95,7 @@ impl Receiver {
         read: &mut (impl AsyncRead + Unpin),
         write: &mut (impl AsyncWrite + Unpin),
     ) -> Result<Response, StreamError> {
-        let SnapshotFrame::Header(header) = self.next_frame(read).await? else {
+        let Some(header) = self.next_frame(read).await?.into_header() else {
             return Err(StreamError::invalid("snapshot header is missing"));
         };
         let (reply, job) = self.handle_header(header).await?;

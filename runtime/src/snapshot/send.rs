@@ -144,7 +144,7 @@ async fn aborted(source: Arc<SnapshotSource>) -> String {
 impl Transfer<'_> {
     async fn stream(&mut self, streams: &impl Streams) -> Result<SendStep, StreamError> {
         let (mut read, mut write) = streams.open().await?;
-        let header = SnapshotFrame::Header(self.source.header().clone());
+        let header = SnapshotFrame::of_header(self.source.header().clone());
         self.write(&mut write, &codec::encode_snapshot(&header))
             .await?;
         let mut next = self.await_reply(reply(&mut read)).await?;
@@ -184,6 +184,7 @@ impl Transfer<'_> {
             };
             let frame = frame.map_err(StreamError::Unreadable)?;
             let now = self.clock.now();
+            self.sender.on_log_writes(now, self.source.log_writes());
             let delay = self.sender.schedule_frame(now, frame.len()).since(now);
             if !delay.is_zero() {
                 sleep(delay).await;

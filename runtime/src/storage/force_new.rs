@@ -76,8 +76,8 @@ pub(crate) fn force_new_cluster(
             let (path, cause) = (data_dir.path(), io::Error::other(cause));
             return Err(StartError::io("force a new cluster from", path, cause));
         }
-        let opening = &mut state.opening;
-        opening.store.replay_log(&opening.entries);
+        replay(data_dir, &mut state)?;
+        let opening = &state.opening;
         let origin = Origin {
             cluster: (options.replaces_cluster).unwrap_or_else(|| opening.birth.cluster_id()),
             index: opening.store.revision().0,
@@ -92,7 +92,8 @@ pub(crate) fn force_new_cluster(
         let old = &state.opening.birth;
         Former::new(data_dir, old, &state.membership, &record, options).store(data_dir)?;
     }
-    advance(&mut state, unseen, bump);
+    replay(data_dir, &mut state)?;
+    advance(&mut state.opening.store, unseen, bump);
     state.opening.store.detach_from_cluster();
     let applied = checkpoint(data_dir, state)?;
     data_dir.set_initialized(record)?;
@@ -123,8 +124,9 @@ pub(crate) fn force_alone(
     }
     interrupt_log(data_dir, state)?;
     let mut state = recover(data_dir, enrollment, options)?;
+    replay(data_dir, &mut state)?;
     advance(
-        &mut state,
+        &mut state.opening.store,
         last_write..SystemTime::now(),
         options.bump_revision,
     );
@@ -151,8 +153,8 @@ pub fn forced_from(data_dir: &Path) -> Option<(String, u64)> {
 /// cannot fetch the dropped entry from anywhere, so it takes a full backup instead of following the
 /// log.
 fn interrupt_log(data_dir: &DataDir, mut state: RecoveredState) -> Result<(), StartError> {
+    replay(data_dir, &mut state)?;
     let opening = &mut state.opening;
-    opening.store.replay_log(&opening.entries);
     // Append the entry to the WAL first. After a crash, recovery would refuse a lone member's
     // checkpoint that is ahead of its WAL.
     let appended = state.files.log.append(&Write {
@@ -175,17 +177,26 @@ pub fn skip_log_entries(store: &mut Store) -> Vec<Entry> {
         stamp: store.clock(),
         payload: Payload::Empty,
     }];
-    store.replay_log(&entries);
+    store
+        .replay_log(&entries)
+        .expect("an empty entry reads no value");
     entries
 }
 
-/// Applies the whole log, and moves the index and the revision past any writes that this member may
+/// Applies the whole log.
+fn replay(data_dir: &DataDir, state: &mut RecoveredState) -> Result<(), StartError> {
+    let replayed = state.opening.store.replay_log(&state.opening.entries);
+    replayed.map_err(|error| StartError::Tables {
+        path: data_dir.tables(state.files.generation),
+        what: error.to_string(),
+    })
+}
+
+/// Moves the index and the revision past any writes that this member may
 /// have missed. Repeating this after a crash only moves them further. `bump` is how far to move
 /// them; without it, that is estimated from the time in which they can have happened.
-fn advance(state: &mut RecoveredState, unseen: Range<SystemTime>, bump: Option<u64>) {
+fn advance(store: &mut Store, unseen: Range<SystemTime>, bump: Option<u64>) {
     let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let store = &mut state.opening.store;
-    store.replay_log(&state.opening.entries);
     let from = store.revision();
     let had_32_bits = fits_32_bits(store);
     match bump {
@@ -214,10 +225,13 @@ fn fits_32_bits(store: &Store) -> bool {
 fn checkpoint(data_dir: &DataDir, mut state: RecoveredState) -> Result<LogId, StartError> {
     let changes = state.opening.store.take_changes();
     let slices = data_dir.history();
+    let tables = &state.files.tables;
+    let mut writer = tables.writer_for(state.opening.store.cluster_format());
     for closed in &changes.closed {
-        history::write(&slices, closed, None).map_err(|error| wal_error(slices.path(), error))?;
+        let written = history::write(&slices, closed, writer.as_mut());
+        written.map_err(|error| wal_error(slices.path(), error))?;
     }
-    let ingested = state.files.tables.ingest(None, changes.encode());
+    let ingested = tables.ingest(writer, changes.split());
     ingested.map_err(|error| StartError::Tables {
         path: data_dir.tables(state.files.generation),
         what: error.what,

@@ -18,7 +18,8 @@ pub struct LocalState {
     /// The time since the member last heard from a leader or, if it has heard from none since it
     /// started, since it last wrote its log.
     pub age: Duration,
-    /// Whether the state may end early, because the log is corrupt or missing.
+    /// Whether the state may end early, because the log is corrupt or missing, or needs a value
+    /// that cannot be read.
     pub is_truncated: bool,
     /// Why the log could not be used at all, so that the state is that of the last checkpoint.
     pub log_error: Option<String>,
@@ -32,12 +33,12 @@ impl LocalState {
         cluster_id: u64,
         age: Duration,
     ) -> Option<Self> {
-        store.replay_log(log);
+        let is_truncated = store.replay_log(log).is_err();
         (store.applied().index.0 > 0).then(|| Self {
             snapshot: store.snapshot(),
             cluster_id,
             age,
-            is_truncated: false,
+            is_truncated,
             log_error: None,
         })
     }

@@ -160,8 +160,6 @@ pub struct Limits {
     pub collection_batch_bytes: u64,
     /// The most rows that one step of a collection marks, or that a snapshot reads at a time.
     pub step_rows: usize,
-    /// The most values that a request reads between two checks of whether it is still wanted.
-    pub read_batch_values: usize,
     /// A read of the backup's log ends with the first batch beyond this size.
     pub backup_page_bytes: usize,
     /// The most bytes of rows held in memory while moving old rows' large values to value files.
@@ -202,7 +200,6 @@ impl Default for Limits {
             key_scan_bytes: 4 << 20,
             collection_batch_bytes: 32 << 20,
             step_rows: 256,
-            read_batch_values: 4096,
             backup_page_bytes: 4 << 20,
             pack_step_bytes: 32 << 20,
             prefill_bytes_min: 1 << 20,

@@ -1,18 +1,22 @@
 //! Loads the store from the tables and their value files, on several threads.
 //!
 //! A scan of the tables decodes the plain rows at once. Packed rows are set aside and decoded
-//! afterwards, so that each value file is read sequentially.
+//! afterwards, so that each value file is read sequentially. From cluster format 6 on, the large
+//! values of keys and events stay cold, so those rows are decoded at once too.
 
 use std::num::NonZeroUsize;
-use std::sync::{OnceLock, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 
-use quorate_core::store::{DecodedRow, Loader, RowKind, Store};
+use quorate_core::membership::ClusterFormat;
+use quorate_core::store::{DecodedRow, Loader, RowKind, Store, Value, ValueSource};
 
 use crate::rows::{Bytes, TablesError};
 use crate::tables::Tables;
 use crate::values::packed::Packed;
 use crate::values::{Reader, Values, is_corruption};
+
+const MALFORMED: &str = "a packed row is malformed";
 
 const BATCH_BYTES: usize = 256 << 10;
 /// Values are read by two threads per core, so that some decode while others wait for the disk.
@@ -40,14 +44,31 @@ pub fn load(tables: &Tables) -> Result<Store, String> {
 
 /// Like [`load`], but gives up history whose values are corrupt: see [`Store::lost_slice`]. The
 /// value files may be those of another copy of the tables.
-pub fn load_lossy(tables: &Tables, values: &Values) -> Result<Store, String> {
-    let (mut loader, mut scratch) = (Loader::default(), Vec::new());
+pub fn load_lossy(tables: &Tables, values: &Arc<Values>) -> Result<Store, String> {
+    let mut store = load_rows(tables, values)?;
+    store.set_source(ValueSource::new(values.clone()));
+    Ok(store)
+}
+
+fn load_rows(tables: &Tables, values: &Values) -> Result<Store, String> {
+    let format = tables.view().format();
+    let (mut loader, mut scratch, mut stripped) = (Loader::default(), Vec::new(), Vec::new());
     let (mut packed, mut is_empty) = (Vec::new(), true);
     scan(tables, |(key, row)| {
         is_empty = false;
-        if Packed::of_row(&key, &row).is_some() {
-            packed.push((key, row));
-            return Ok(());
+        if let Some((kind, found)) = RowKind::of(&key).zip(Packed::of_row(&key, &row)) {
+            if format < ClusterFormat::V6 || kind == RowKind::Response {
+                packed.push((key, row));
+                return Ok(());
+            }
+            found.strip(&mut stripped).ok_or(MALFORMED)?;
+            let filed = found
+                .filed(kind, |_| Ok(None))
+                .map_err(|it| it.to_string())?;
+            let row = DecodedRow::with_values(&key, &stripped, filed, &mut scratch);
+            return row
+                .and_then(|row| loader.add(row))
+                .map_err(|it| it.to_string());
         }
         if RowKind::of(&key).is_some_and(|kind| tables.can_pack(kind, &row)) {
             // The row has a large value, which the checkpoint thread can move out later.
@@ -107,7 +128,7 @@ fn scan(tables: &Tables, mut visit: impl FnMut(Row) -> Result<(), String>) -> Re
 fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, String> {
     let first = |(_, row): &Row| Packed::parse(row)?.references().next();
     let references: Option<Vec<_>> = rows.iter().map(first).collect();
-    let references = references.ok_or("a packed row is malformed")?;
+    let references = references.ok_or(MALFORMED)?;
     let order = values
         .disk_order(&references)
         .map_err(|it| it.to_string())?;
@@ -121,29 +142,8 @@ fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, Stri
         let (mut row, mut scratch) = (Vec::new(), Vec::new());
         for (_, position) in part {
             let (key, packed) = &rows[*position];
-            let packed = Packed::parse(packed).ok_or("a packed row is malformed")?;
-            let mut count = 0;
-            let unpacked = packed.unpack(&mut row, |reference, row| {
-                row.extend_from_slice(readers[count].read(reference)?);
-                count += 1;
-                Ok(())
-            });
-            let is_lost = match unpacked {
-                Ok(()) => false,
-                Err(error) if is_corruption(&error) && RowKind::of(key) == Some(RowKind::Event) => {
-                    true
-                }
-                Err(error) => return Err(error.to_string()),
-            };
-            if is_lost {
-                let stripped = packed.substitute(&mut row, &[Vec::new(), Vec::new()]);
-                stripped.ok_or("a packed row is malformed")?;
-            }
-            let row = DecodedRow::new(key, &row, &mut scratch).map_err(|it| it.to_string())?;
-            decoded[*position].get_or_init(|| match is_lost {
-                true => Unpacked::Lost(row, packed.unpacked_bytes()),
-                false => Unpacked::Intact(row),
-            });
+            let unpacked = unpack_row(key, packed, &mut readers, &mut row, &mut scratch)?;
+            decoded[*position].get_or_init(|| unpacked);
         }
         Ok(())
     };
@@ -160,4 +160,43 @@ fn unpack(rows: &[Row], values: &Values) -> Result<Vec<OnceLock<Unpacked>>, Stri
         (others.into_iter()).try_for_each(|it| it.join().expect("decoding does not panic"))
     })?;
     Ok(decoded)
+}
+
+/// Decodes a packed row, with a reader for each of its values. `row` and `scratch` are buffers.
+fn unpack_row(
+    key: &[u8],
+    packed: &[u8],
+    readers: &mut [Reader<'_>; 2],
+    row: &mut Vec<u8>,
+    scratch: &mut Vec<u8>,
+) -> Result<Unpacked, String> {
+    let (kind, packed) = RowKind::of(key)
+        .zip(Packed::parse(packed))
+        .ok_or(MALFORMED)?;
+    let mut count = 0;
+    let mut read = |reference: &_| {
+        count += 1;
+        readers[count - 1].read(reference).map(Value::new)
+    };
+    let filed = match kind {
+        RowKind::Response => {
+            let append = |it: &_, row: &mut Vec<u8>| read(it).map(|it| row.extend_from_slice(&it));
+            packed.unpack(row, append).map(|()| [None, None])
+        }
+        RowKind::Key | RowKind::Event => {
+            packed.strip(row).ok_or(MALFORMED)?;
+            packed.filed(kind, |it| read(it).map(Some))
+        }
+    };
+    let mut decode = |filed| {
+        DecodedRow::with_values(key, row, filed, scratch).map_err(|error| error.to_string())
+    };
+    match filed {
+        Ok(filed) => decode(filed).map(Unpacked::Intact),
+        Err(error) if is_corruption(&error) && kind == RowKind::Event => Ok(Unpacked::Lost(
+            decode([None, None])?,
+            packed.unpacked_bytes(),
+        )),
+        Err(error) => Err(error.to_string()),
+    }
 }

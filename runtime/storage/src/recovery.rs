@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread;
 
 use quorate_core::membership::Membership;
-use quorate_core::store::Store;
+use quorate_core::store::{Store, Unreadable};
 use quorate_core::wal::{self, LogMismatch, Recovered, Tail, Wal, WalError, WalLimits};
 use quorate_core::{BootstrapRecord, LogId, NodeId, RecoveredState};
 use tracing::{error, info, warn};
@@ -81,6 +81,13 @@ fn try_recover(
     };
     let (mut log, mut recovered) = log.map_err(|e| wal_error(layout.wal().path(), e))?;
 
+    // A value that the WAL can still restore must not be found corrupt only after the start.
+    let tables = tables.and_then(|(store, tables)| {
+        let verified = is_complete(&recovered).then(|| store.verify_values());
+        let damage = |error: Unreadable| Damage::new(&layout.tables(generation), None, error.0);
+        verified.transpose().map_err(damage)?;
+        Ok((store, tables))
+    });
     let (store, tables, generation) = match tables {
         Ok((store, tables)) => (store, tables, generation),
         Err(StartError::Damaged(damage)) => rebuild(layout, generation, &recovered, damage)?,
@@ -137,6 +144,10 @@ fn try_recover(
         );
     }
 
+    if store.has_cold_values() {
+        tables.values().suspect_rows();
+    }
+
     info!(
         %node,
         %applied,
@@ -185,11 +196,7 @@ fn rebuild(
     recovered: &Recovered,
     damage: Damage,
 ) -> Result<(Store, Tables, u64), StartError> {
-    let is_log_complete = recovered.start == LogId::ZERO
-        && recovered.damage.is_none()
-        && recovered.held.is_none()
-        && !recovered.entries.is_empty();
-    if !is_log_complete {
+    if !is_complete(recovered) {
         return Err(damage.into());
     }
     let (path, what) = (damage.path, damage.what);
@@ -203,7 +210,16 @@ fn rebuild(
     let tables = layout.create_tables(next)?;
     layout.set_generation(next)?;
     layout.set_aside(generation)?;
-    Ok((Store::new(), tables, next))
+    let mut store = Store::new();
+    store.set_source(tables.source());
+    Ok((store, tables, next))
+}
+
+fn is_complete(recovered: &Recovered) -> bool {
+    recovered.start == LogId::ZERO
+        && recovered.damage.is_none()
+        && recovered.held.is_none()
+        && !recovered.entries.is_empty()
 }
 
 /// Matches the recovered WAL against a checkpoint at `applied`, and returns the part to keep.

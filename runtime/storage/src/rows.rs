@@ -111,6 +111,12 @@ pub enum Bytes {
     Shared(Arc<[u8]>),
 }
 
+impl AsRef<[u8]> for Bytes {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
 impl Deref for Bytes {
     type Target = [u8];
 

@@ -22,6 +22,8 @@ use crate::sync::lock;
 use crate::tables::Tables;
 
 const REPAIRING: &str = "do not restart this member until it has repaired that from memory";
+const LOST_VALUE: &str = "a snapshot from the leader repairs that; without other members, \
+                          overwrite or delete the key through the v3 API, or restore a backup";
 const RESCUE: &str = "this member takes no writes and does not vote until the same files are back; \
                       if they are gone, run `quoratectl snapshot save --allow-stale` against it \
                       before it stops";
@@ -57,6 +59,8 @@ pub enum CheckpointMail {
     PinSnapshot(NodeId),
     /// Switch to the tables of an installed snapshot.
     Replace(Box<Installed>),
+    /// Install the received snapshot at this entry, without a change to the log.
+    Install(LogId),
     /// Remove the received snapshot at this entry, which is not needed.
     Discard(LogId),
     /// Drop this history here: freeing a large slice would stall the driver.
@@ -105,6 +109,8 @@ pub struct Links {
 pub(crate) enum Part {
     /// The whole data directory or the log's, which only an operator can put back.
     Directory,
+    /// A value that is not in memory either.
+    Value,
     Log,
     Tables,
     SmallFile,
@@ -133,6 +139,8 @@ pub struct Shared {
     pub is_full: AtomicBool,
     /// The size of the current rows, as of the last checkpoint that the driver started.
     pub row_bytes: AtomicU64,
+    /// The number of writes to the WAL, which shows outgoing snapshots whether the member is idle.
+    pub(crate) log_writes: Arc<AtomicU64>,
     /// Whether the WAL thread has yet to do its part of the scrub's current pass.
     pub(crate) is_log_scrub_due: AtomicBool,
     corrupt: Mutex<BTreeMap<Part, String>>,
@@ -166,6 +174,7 @@ impl Shared {
             )),
             is_full: AtomicBool::new(false),
             row_bytes: AtomicU64::new(0),
+            log_writes: Arc::default(),
             is_log_scrub_due: AtomicBool::new(false),
             corrupt: Mutex::default(),
             rewrite: Mutex::default(),
@@ -218,6 +227,8 @@ impl Shared {
         } else if self.layout.disk().is_lost() {
             // That explains it. The scrub looks again if the directory returns.
             return;
+        } else if part == Part::Value {
+            LOST_VALUE
         } else {
             REPAIRING
         };
@@ -233,10 +244,13 @@ impl Shared {
 
     pub(crate) fn note_repair(&self, part: Part) {
         if lock(&self.corrupt).remove(&part).is_some() {
-            info!(
-                ?part,
-                "rewrote the corrupt files from memory; check the disk"
-            );
+            match part {
+                Part::Value => info!("no value is lost any more; check the disk"),
+                Part::Directory | Part::Log | Part::Tables | Part::SmallFile => info!(
+                    ?part,
+                    "rewrote the corrupt files from memory; check the disk"
+                ),
+            }
             self.metrics().files.repairs.inc();
         }
         self.publish_corruption();

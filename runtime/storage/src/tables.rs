@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_core::store::RowKind;
+use quorate_core::membership::ClusterFormat;
+use quorate_core::store::{RowKind, SplitRow, ValueSource, saved_format};
 
 use crate::disk::Disk;
 use crate::rows::{
@@ -16,6 +17,8 @@ use crate::rows::{
 };
 use crate::values::packed::can_pack;
 use crate::values::{Values, Writer};
+
+type SplitChange = (Vec<u8>, Option<SplitRow>);
 
 /// Open tables. Their methods block, so they must not run on an async thread.
 ///
@@ -84,15 +87,28 @@ impl Tables {
         &self.values
     }
 
+    /// The source for the cold values of a store that these tables hold.
+    #[must_use]
+    pub fn source(&self) -> ValueSource {
+        ValueSource::new(self.values.clone())
+    }
+
+    /// The writer for a store in `format`, outside a running member. Before format 6, the rows can
+    /// stay unpacked, and the directory then needs no newer format.
+    #[must_use]
+    pub fn writer_for(&self, format: ClusterFormat) -> Option<Writer> {
+        (format >= ClusterFormat::V6).then(|| Writer::new(&self.values))
+    }
+
     /// Atomically and durably writes `changes`, which must be sorted by key. Returns the total size
     /// of their keys and values. With a `writer`, it packs the rows, and makes all of that writer's
     /// values durable before the rows are committed.
     pub fn ingest(
         &self,
         writer: Option<Writer>,
-        changes: impl IntoIterator<Item = Change>,
+        changes: impl IntoIterator<Item = (Vec<u8>, Option<impl Into<SplitRow>>)>,
     ) -> Result<u64, TablesError> {
-        let mut changes = changes.into_iter();
+        let mut changes = (changes.into_iter()).map(|(key, row)| (key, row.map(Into::into)));
         let mut packer = Packer::new(&self.values, writer, &mut changes);
         self.rows.ingest(&mut packer)?;
         Ok(packer.bytes)
@@ -104,7 +120,7 @@ impl Tables {
         directory: &Path,
         values: &Values,
         writer: Option<Writer>,
-        rows: impl Iterator<Item = Change>,
+        rows: impl Iterator<Item = SplitChange>,
     ) -> Result<u64, TablesError> {
         let mut packer = Packer::new(values, writer, rows);
         values.disk().replace_rows(directory, &mut packer)?;
@@ -244,31 +260,39 @@ impl<'a, I: Iterator> Packer<'a, I> {
             bytes: 0,
         }
     }
+
+    fn pack(&mut self, key: &[u8], row: SplitRow) -> io::Result<Vec<u8>> {
+        let kind = RowKind::of(key);
+        if let Some((writer, kind)) = self.writer.as_mut().zip(kind) {
+            return Ok(writer.pack(kind, row));
+        }
+        let row = row
+            .join(&ValueSource::default())
+            .map_err(io::Error::other)?;
+        let bytes_min = self.values.disk().limits().value_bytes_min;
+        if kind.is_some_and(|kind| can_pack(kind, &row, bytes_min)) {
+            // Have the row packed later, once value files are allowed.
+            self.values.note_unpacked_row();
+        }
+        Ok(row)
+    }
 }
 
-impl<I: Iterator<Item = Change>> Iterator for Packer<'_, I> {
+impl<I: Iterator<Item = SplitChange>> Iterator for Packer<'_, I> {
     type Item = Result<Change, TablesError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let Some((key, mut row)) = self.changes.next() else {
+        let Some((key, row)) = self.changes.next() else {
             match self.writer.take()?.finish() {
                 Ok(value_bytes) => self.bytes += value_bytes,
                 Err(error) => return Some(Err(error.into())),
             }
             return None;
         };
-        if let Some(kind) = RowKind::of(&key) {
-            let bytes_min = self.values.disk().limits().value_bytes_min;
-            if let Some(writer) = &mut self.writer {
-                row = row.map(|row| writer.pack(kind, row));
-            } else if row
-                .as_ref()
-                .is_some_and(|row| can_pack(kind, row, bytes_min))
-            {
-                // Have the row packed later, once value files are allowed.
-                self.values.note_unpacked_row();
-            }
-        }
+        let row = match row.map(|row| self.pack(&key, row)).transpose() {
+            Ok(row) => row,
+            Err(error) => return Some(Err(error.into())),
+        };
         self.bytes += (key.len() + row.as_ref().map_or(0, Vec::len)) as u64;
         Some(Ok((key, row)))
     }
@@ -289,6 +313,10 @@ impl View {
 
     pub(crate) const fn values(&self) -> &Arc<Values> {
         &self.values
+    }
+
+    pub(crate) fn format(&self) -> ClusterFormat {
+        saved_format(|key| self.rows_after(Some(key)).next()?.ok())
     }
 
     pub(crate) fn rows_after(&self, after: Option<&[u8]>) -> RowIterator {

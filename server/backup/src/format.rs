@@ -9,11 +9,14 @@ use std::mem;
 use std::time::Duration;
 
 use quorate_core::store::Snapshot;
+use quorate_core::store::Unreadable;
 use quorate_core::store::backup::Record;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
+
+use crate::failure::Failure;
 
 const MAGIC: &[u8; 16] = b"quorate backup\n\0";
 
@@ -120,6 +123,17 @@ impl From<io::Error> for Error {
             Self::Io(error)
         }
     }
+}
+
+/// Like [`encode`], for a whole state. Blocks for cold values, and ends at one that is unreadable.
+pub fn encode_snapshot(
+    header: Header,
+    snapshot: Snapshot,
+) -> impl Iterator<Item = Result<Vec<u8>, Unreadable>> {
+    let failure = Failure::default();
+    let noted = failure.clone();
+    let records = snapshot.into_backup().map_while(move |it| noted.note(it));
+    failure.guard(encode(header, records))
 }
 
 /// Encodes a backup lazily, in chunks of about 120 KiB.

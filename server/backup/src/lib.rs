@@ -31,7 +31,9 @@
 pub mod archive;
 mod bolt;
 pub mod etcd;
+mod failure;
 pub mod feed;
 pub mod format;
 pub mod json;
+pub mod spill;
 pub mod tree;

@@ -319,6 +319,7 @@ pub(super) fn uncached(reply: Reply) -> Reply {
 fn unavailable(error: V3Error) -> Failure {
     match error {
         V3Error::Request(error) => Failure::busy(format!("cannot read the history: {error}")),
+        V3Error::Unreadable(error) => Failure::busy(error.to_string()),
         V3Error::Rejected(_) => Failure::new(
             StatusCode::CONFLICT,
             "v3 is not active yet; start all members, or upgrade the leader",

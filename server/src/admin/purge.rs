@@ -124,6 +124,7 @@ fn rejected(error: V3Error) -> Failure {
             Failure::busy(UNKNOWN_OUTCOME)
         }
         V3Error::Rejected(error) => Failure::bad(error.to_string()),
+        V3Error::Unreadable(error) => Failure::busy(error.to_string()),
         V3Error::Request(error) => unavailable(error),
     }
 }

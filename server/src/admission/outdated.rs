@@ -44,17 +44,19 @@ pub(crate) struct Outdated {
 }
 
 impl Sample {
-    /// Samples the keys that `kvs` returns, in time proportional to their number.
-    pub(crate) fn of<I: Iterator<Item: Borrow<KeyValue>>>(kvs: impl Fn() -> I) -> Self {
-        let size = |kv: &KeyValue| kv.key.len() + kv.value.len();
-        let total: usize = kvs().map(|kv| size(kv.borrow())).sum();
+    /// Samples the keys that `kvs` returns, each with the length of its value, in time proportional
+    /// to their number.
+    pub(crate) fn of<K: Borrow<KeyValue>, I: Iterator<Item = (K, usize)>>(
+        kvs: impl Fn() -> I,
+    ) -> Self {
+        let total: usize = kvs().map(|(kv, bytes)| kv.borrow().key.len() + bytes).sum();
         if total < WATCHED_BYTES_MIN {
             return Self::default();
         }
         let (interval, mut keys, mut end) = (total / SAMPLES, Vec::new(), 0);
-        for kv in kvs() {
+        for (kv, bytes) in kvs() {
             let kv = kv.borrow();
-            end += size(kv);
+            end += kv.key.len() + bytes;
             // Adds this key once for each multiple of `interval` that it covers.
             keys.resize(
                 end / interval,
@@ -94,7 +96,8 @@ impl Outdated {
                 sleep(UPDATE_INTERVAL).await;
                 weak.upgrade()?;
             }
-            let take_sample = move || Sample::of(|| snapshot.key_values());
+            let take_sample =
+                move || Sample::of(|| snapshot.stored_keys().map(|(kv, value)| (kv, value.len())));
             let sample = node.offload(owner, take_sample).await?;
             follow(weak, node, start, sample, total / 2).await
         });
@@ -131,7 +134,7 @@ async fn follow(
             && let Ok(store) = node.snapshot().await
         {
             let outdated = sample.keys.iter().skip(sent_samples).filter(|(key, then)| {
-                (store.key_value(key)).is_none_or(|it| [it.mod_revision, it.version] != *then)
+                (store.stored_key(key)).is_none_or(|(it, _)| [it.mod_revision, it.version] != *then)
             });
             let bytes = displaced
                 .min(outdated.count() * sample.interval)

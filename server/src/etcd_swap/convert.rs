@@ -225,6 +225,7 @@ impl Directory {
             new_index: index.saturating_add(1),
             token: Some(format!("etcd-{:x}", converted.copy.cluster_id)),
             cluster: Some(self.cluster(&converted)?),
+            format_max: Some(self.settings.cluster_format),
         };
 
         let staging = self.path.join(STAGING);

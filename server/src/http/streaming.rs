@@ -14,13 +14,14 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use quorate_core::store::Snapshot;
+use quorate_core::store::{Snapshot, Unreadable};
 use quorate_runtime::Node;
 use quorate_runtime::internal::Owner;
 use quorate_storage::metrics;
 use tokio::sync::mpsc;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::body::{Aborted, Body};
 use super::reply::Reply;
@@ -37,8 +38,8 @@ pub(crate) trait ChunkSource: Send + 'static {
         None
     }
 
-    /// Encodes about [`CHUNK_BYTES`]; `None` at the end.
-    fn next_chunk(&mut self) -> Option<Bytes>;
+    /// Encodes about [`CHUNK_BYTES`]; `None` at the end. An error aborts the response.
+    fn next_chunk(&mut self) -> Result<Option<Bytes>, Unreadable>;
 }
 
 /// The extension that marks a streamed response, which ends by itself, unlike a watch.
@@ -81,7 +82,11 @@ impl Streamer {
         let encode = move |mut source: Bulky<_>| {
             let (node, owner) = (node.clone(), owner.clone());
             let next = move || (ChunkSource::next_chunk(&mut *source), source);
-            async move { node.offload(owner, next).await }
+            async move {
+                let (chunk, source) = node.offload(owner, next).await?;
+                let chunk = chunk.inspect_err(|error| warn!(%error, "aborted a large response"));
+                Some((chunk.ok()?, source))
+            }
         };
         tokio::spawn(async move {
             streamer.active.inc();
@@ -106,7 +111,7 @@ pub(crate) fn channel() -> (mpsc::Sender<Option<Bytes>>, Reply) {
 }
 
 /// Feeds the connection with the chunks that `encode` takes from `source`, until they end, the
-/// client leaves or the runtime shuts down. Fails if the client is too slow, unless `extend` gives
+/// client leaves or `encode` gives up. Fails if the client is too slow, unless `extend` gives
 /// it more time.
 async fn pump<S, F: Future<Output = Option<(Option<Bytes>, S)>>>(
     mut source: S,

@@ -54,6 +54,7 @@ pub(crate) fn runtime_options(settings: &Settings) -> Options {
         replaces_cluster: settings.replaces_cluster,
         bump_revision: settings.bump_revision,
         quota_bytes: settings.quota_bytes,
+        has_default_quota: settings.has_default_quota,
         memory,
         auto_compaction: settings.v3.auto_compaction,
         core,

@@ -171,7 +171,9 @@ impl Error {
                 let cause = format!("quorate: {error}; delete keys or raise --quota-backend-bytes");
                 (Code::Busy, cause.into_bytes())
             }
-            Refusal::AuthChanged => (Code::Busy, format!("quorate: {error}").into_bytes()),
+            Refusal::AuthChanged | Refusal::Unreadable(_) => {
+                (Code::Busy, format!("quorate: {error}").into_bytes())
+            }
         };
         Self {
             code,

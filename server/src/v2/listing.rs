@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{StatusCode, header};
 use quorate_core::ClusterTime;
-use quorate_core::store::{Listing, NodeState, Path, Tree};
+use quorate_core::store::{Listing, NodeState, Path, Tree, Unreadable};
 use quorate_runtime::internal::Owner;
 
 use super::error::{Code, Error};
@@ -32,10 +32,11 @@ pub(super) async fn respond(
     listing: Option<Listing>,
     now: ClusterTime,
 ) -> Result<Reply, Error> {
-    let mut encoder = Encoder::new(top.clone(), listing.clone(), now);
+    let mut encoder = Encoder::new(top.clone(), listing.clone().map(Listing::without_disk), now);
     let mut document = json::buffer(&top.path, [&top.node]);
-    encoder.encode(&mut document, CHUNK_BYTES, &member.calendar);
-    if encoder.is_done() {
+    // This fails at a cold value, which only a blocking thread may read.
+    let encoded = encoder.encode(&mut document, CHUNK_BYTES, &member.calendar);
+    if encoded.is_ok() && encoder.is_done() {
         return Ok(reply::json(StatusCode::OK, document));
     }
     // Discard the first chunk and encode it again later, so that no buffer is held while the
@@ -82,20 +83,23 @@ impl ChunkSource for Source {
         let (mut encoder, mut scratch, mut length) = (self.encoder.clone(), Vec::new(), 0);
         while !encoder.is_done() && length < MEASURED_BYTES_MAX {
             scratch.clear();
-            encoder.encode(&mut scratch, PIECE_BYTES, &self.calendar);
+            encoder
+                .encode(&mut scratch, PIECE_BYTES, &self.calendar)
+                .ok()?;
             length += scratch.len();
         }
         encoder.is_done().then_some(length as u64)
     }
 
-    fn next_chunk(&mut self) -> Option<Bytes> {
-        (!self.encoder.is_done()).then(|| {
-            // `encode` can exceed its limit by one escaped piece and the fields around it.
-            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-            self.encoder
-                .encode(&mut chunk, CHUNK_BYTES - 7 * PIECE_BYTES, &self.calendar);
-            chunk.into()
-        })
+    fn next_chunk(&mut self) -> Result<Option<Bytes>, Unreadable> {
+        if self.encoder.is_done() {
+            return Ok(None);
+        }
+        // `encode` can exceed its limit by one escaped piece and the fields around it.
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        self.encoder
+            .encode(&mut chunk, CHUNK_BYTES - 7 * PIECE_BYTES, &self.calendar)?;
+        Ok(Some(chunk.into()))
     }
 }
 
@@ -133,7 +137,12 @@ impl Encoder {
         self.top.is_none() && self.open.is_empty()
     }
 
-    fn encode(&mut self, out: &mut Vec<u8>, limit: usize, calendar: &Calendar) {
+    fn encode(
+        &mut self,
+        out: &mut Vec<u8>,
+        limit: usize,
+        calendar: &Calendar,
+    ) -> Result<(), Unreadable> {
         if let Some(top) = self.top.take() {
             out.extend_from_slice(br#"{"action":"get","node":"#);
             self.open_node(out, &top.path, top.node, calendar);
@@ -151,6 +160,7 @@ impl Encoder {
                     json::expiration(out, node, self.now, calendar);
                 }
             } else if let Some(child) = self.listing.as_mut().and_then(Iterator::next) {
+                let child = child?;
                 self.close_to_depth(out, child.depth);
                 let parent = &mut self.open[child.depth - 1];
                 if parent.has_children {
@@ -165,6 +175,7 @@ impl Encoder {
                 out.extend_from_slice(b"}\n");
             }
         }
+        Ok(())
     }
 
     fn open_node(&mut self, out: &mut Vec<u8>, path: &Path, node: NodeState, calendar: &Calendar) {

@@ -1,6 +1,7 @@
 //! etcd's gRPC errors. Clients match their exact text.
 
 use quorate_core::RequestError;
+use quorate_core::store::Unreadable;
 use quorate_core::store::{Refusal, v3};
 use quorate_runtime::V3Error;
 use tonic::{Code, Status};
@@ -69,6 +70,9 @@ pub(super) fn from_request(error: RequestError) -> Status {
         {
             no_space()
         }
+        RequestError::Store { error, .. } if matches!(error.reason, Refusal::Unreadable(_)) => {
+            etcd(Code::Unavailable, &error.to_string())
+        }
         RequestError::Store { error, .. } => etcd(Code::Unknown, &error.to_string()),
     }
 }
@@ -77,7 +81,12 @@ pub(super) fn from_v3(error: V3Error) -> Status {
     match error {
         V3Error::Rejected(error) => rejected(error),
         V3Error::Request(error) => from_request(error),
+        V3Error::Unreadable(error) => unreadable(error),
     }
+}
+
+pub(super) fn unreadable(error: Unreadable) -> Status {
+    etcd(Code::Unavailable, &error.to_string())
 }
 
 pub(super) fn rejected(error: v3::Error) -> Status {

@@ -159,6 +159,6 @@ fn describe(facts: &mut Facts, request: &Request, now: Duration) {
 pub(super) const fn completion<T>(result: &Result<T, V3Error>) -> Completion<'_> {
     match result {
         Err(V3Error::Request(error)) => Completion::Failed(error),
-        Ok(_) | Err(V3Error::Rejected(_)) => Completion::Done,
+        Ok(_) | Err(V3Error::Rejected(_) | V3Error::Unreadable(_)) => Completion::Done,
     }
 }

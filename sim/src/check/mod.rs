@@ -203,6 +203,8 @@ struct NodeRecord {
     has_lost_directory: bool,
     is_under_pressure: bool,
     is_installing: bool,
+    /// Whether it installs a snapshot beside its log.
+    is_switching: bool,
     v3: v3::Member,
 }
 
@@ -378,7 +380,10 @@ impl Checks {
     }
 
     pub(crate) fn on_impairment(&mut self, node_index: usize, impairment: Option<Impairment>) {
-        self.records[node_index].is_lagging = impairment == Some(Impairment::Lagging);
+        self.records[node_index].is_lagging = matches!(
+            impairment,
+            Some(Impairment::Lagging | Impairment::ValueLost)
+        );
     }
 
     /// Records that a node's process has ended.
@@ -462,8 +467,22 @@ impl Checks {
                 }
             }
             // A paced write waits, and reports the overload only if its client gives up first.
-            Input::Cancel { request } if record.decisions.was_paced(*request) => {
+            // So does one that waits for a cold value.
+            Input::Cancel { request }
+                if record.decisions.was_paced(*request) || replica.queues().reading_bytes > 0 =>
+            {
                 record.within_capacity.remove(request);
+            }
+            // Such a write enters the queues only now.
+            Input::ValuesRead(_) if replica.queues().reading_bytes > 0 => {
+                let queued = Queues {
+                    reading_bytes: 0,
+                    ..replica.queues()
+                };
+                let weight = replica.queues().reading_bytes + ENTRY_BYTES * queued.writes;
+                if may_refuse(&queued, weight, &self.config) || record.decisions.may_throttle() {
+                    record.within_capacity.clear();
+                }
             }
             Input::Shutdown => {
                 record.shutdown_term = Some(replica.raft().hard_state().term);

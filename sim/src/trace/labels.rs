@@ -70,6 +70,7 @@ pub(crate) fn command(command: &Command) -> (String, String) {
         Operation::V3(call) => return (truncate(format!("v3 {:?}", call.request)), String::new()),
         Operation::Guarded { .. } => return ("guarded write".to_owned(), String::new()),
         Operation::Configure(_) => return ("settings".to_owned(), String::new()),
+        Operation::Capacity(it) => return (format!("capacity of {}", it.member), String::new()),
         Operation::Publish(publish) => return (format!("publish {}", publish.name), String::new()),
         Operation::Authorize(edits) => {
             return (truncate(format!("authorize {edits:?}")), String::new());

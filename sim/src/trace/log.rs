@@ -128,7 +128,7 @@ pub(crate) fn output_line(node_index: usize, output: &Output) -> String {
         }
         Output::Checkpoint(changes) => format!("n{node_index} > checkpoint of {}", changes.applied),
         Output::Reply { request, result } => {
-            let result = result.clone().map(Reply::into_response);
+            let result = result.clone().and_then(Reply::into_response);
             let (description, _) = labels::response(&result);
             format!("n{node_index} > {request} {description}")
         }

@@ -44,6 +44,7 @@ pub(super) fn apply(request: &mut PlannedRequest, draw: &mut Draw) {
             settings.requests_max = number(draw);
         }
         Operation::Publish(_)
+        | Operation::Capacity(_)
         | Operation::Authorize(_)
         | Operation::V3(_)
         | Operation::Guarded { .. } => {}

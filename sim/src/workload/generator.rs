@@ -147,6 +147,7 @@ impl PlannedRequest {
             }
             Operation::Configure(_)
             | Operation::Publish(_)
+            | Operation::Capacity(_)
             | Operation::Authorize(_)
             | Operation::V3(_)
             | Operation::Guarded { .. } => {}
@@ -182,6 +183,7 @@ fn value_of(operation: &mut Operation) -> Option<&mut Value> {
         | Operation::Delete(_)
         | Operation::Configure(_)
         | Operation::Publish(_)
+        | Operation::Capacity(_)
         | Operation::Authorize(_)
         | Operation::V3(_)
         | Operation::Guarded { .. } => None,

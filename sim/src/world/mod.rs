@@ -312,7 +312,12 @@ impl Simulation {
             }
             Scheduled::Session(event) => return self.on_session_event(event),
             Scheduled::Storage(event) => return self.on_storage_event(event),
-            Scheduled::Restore(backup) => return backup.restore(&mut self.checks),
+            Scheduled::Restore(backup) => {
+                return backup.restore(&self.nodes, &self.storages, &mut self.checks);
+            }
+            Scheduled::ValueRead(node_index, key) => {
+                return self.finish_value_read(node_index, key);
+            }
         };
         if let Some(node_index) = event.node_index()
             && self.nodes[node_index].paused_until > time

@@ -142,6 +142,10 @@ pub enum Error {
     ResponseTooLarge,
     /// Applying a transaction would hold up all other writes for too long.
     TooCostly,
+    /// A value cannot be read from this member's disk.
+    Unreadable,
+    /// A read would load more values from disk than fit in memory.
+    TooManyValues,
 }
 
 impl Error {
@@ -170,6 +174,8 @@ impl Error {
             Self::InvalidImport => (3, "imported revision or version is out of range"),
             Self::ResultLost => (14, "request timed out"),
             Self::ResponseTooLarge => (8, "txn response is too large; remove overlapping ranges"),
+            Self::Unreadable => (14, "cannot read a value from disk; use another member"),
+            Self::TooManyValues => (8, "the values do not fit in memory; set a limit"),
             Self::TooCostly => (
                 3,
                 "txn is too costly; compare fewer keys, or move its ranges after its writes",

@@ -58,6 +58,7 @@ impl Operation {
             Self::Delete(_)
             | Self::Configure(_)
             | Self::Publish(_)
+            | Self::Capacity(_)
             | Self::Authorize(_)
             | Self::V3(_)
             | Self::Guarded { .. } => false,
@@ -100,6 +101,7 @@ impl NodeKinds {
             Operation::Put(_)
             | Operation::Configure(_)
             | Operation::Publish(_)
+            | Operation::Capacity(_)
             | Operation::Authorize(_)
             | Operation::V3(_)
             | Operation::Guarded { .. } => return None,

@@ -8,18 +8,22 @@ use alloc::vec::Vec;
 
 use super::export::TOKEN_SECRET;
 use crate::protocol::{Entry, Payload};
+use crate::store::Unreadable;
 use crate::store::cluster::ClusterRow;
 use crate::store::{AuthEdit, HistoryLost, Operation, Store, SystemTable, Value, reserved, row};
 
+/// A key and its row.
+type EncodedRow = (Vec<u8>, Vec<u8>);
+
 impl Store {
-    /// Removes the secrets, and encodes every row for [`Store::load`], lazily and in no particular
-    /// order. The store must not be mid-entry, and must not rejoin its cluster.
+    /// Removes the secrets, and encodes every row for [`Store::load`], lazily, which blocks for
+    /// cold values. The store must not be mid-entry, and must not rejoin its cluster.
     ///
     /// # Errors
     /// The store has a [lost slice](Self::lost_slice).
     pub fn encode_redacted(
         &mut self,
-    ) -> Result<impl Iterator<Item = (Vec<u8>, Vec<u8>)> + '_, HistoryLost> {
+    ) -> Result<impl Iterator<Item = Result<EncodedRow, Unreadable>> + '_, HistoryLost> {
         self.finish_backlog();
         if self.lost_slice().is_some() {
             return Err(HistoryLost);
@@ -29,7 +33,8 @@ impl Store {
             let (blank, at) = (AuthEdit::TokenSecret(Value::default()), self.auth.changed());
             self.auth.change(&mut self.tracker, &[blank], at);
         }
-        Ok(self.rows(self.hash()).map(|(key, row)| (key.encode(), row)))
+        let source = self.source();
+        Ok(self.split().map(|(key, row)| Ok((key, row.join(source)?))))
     }
 
     /// [`Store::hash`] without the rows that hold secrets. A member has the same value as a store

@@ -11,6 +11,7 @@ use crate::encoding;
 use crate::ids::Index;
 use crate::protocol::v3::Request;
 use crate::protocol::{Entry, Payload};
+use crate::store::Unreadable;
 use crate::store::tracker::ChangeTracker;
 use crate::store::{Auth, AuthEdit, Operation, Store};
 use crate::time::Duration;
@@ -44,15 +45,23 @@ pub fn safe_index(index: u64, then: Duration, now: Duration) -> u64 {
 
 impl Store {
     /// Applies the entries of a log that follow the last applied one, whether or not they are
-    /// committed. The result must not rejoin its cluster.
-    pub fn replay_log<'a>(&mut self, log: impl IntoIterator<Item = &'a Entry>) {
+    /// committed. The result must not rejoin its cluster. Blocks for cold values.
+    ///
+    /// # Errors
+    /// An entry needs a value that cannot be read. The entries before it are applied.
+    pub fn replay_log<'a>(
+        &mut self,
+        log: impl IntoIterator<Item = &'a Entry>,
+    ) -> Result<(), Unreadable> {
         self.defer_removals(None);
         self.finish_backlog();
         for entry in log {
             if entry.id.index > self.applied.index {
+                self.load_operands(entry)?;
                 self.replay(entry);
             }
         }
+        Ok(())
     }
 
     /// Moves the v2 index and the v3 revision beyond all that the cluster can have issued since
@@ -161,9 +170,9 @@ mod tests {
             entry(3, 1, AuthEdit::Enabled(false)),
         ];
         let mut store = Store::new();
-        store.replay_log(&log[..1]);
+        store.replay_log(&log[..1]).unwrap();
         let predicted = store.auth().after_log(&log[1..]);
-        store.replay_log(&log);
+        store.replay_log(&log).unwrap();
         assert!(predicted.is_enabled());
         assert_eq!(predicted, *store.auth());
     }

@@ -71,7 +71,7 @@ impl History {
             cut.measured += 1;
             cut.hash = cut.hash.wrapping_add(hash);
             cut.bytes += bytes;
-            *budget = budget.saturating_sub(1 + event.payload_bytes() / BYTES_PER_UNIT);
+            *budget = budget.saturating_sub(1 + event.resident_bytes() / BYTES_PER_UNIT);
         }
         true
     }

@@ -30,6 +30,15 @@ pub(in crate::store) enum SegmentRows {
     Cold(Arc<SliceInfo>),
 }
 
+impl Segment {
+    pub(super) fn into_hot(self) -> Option<SliceEvents> {
+        match self.rows {
+            SegmentRows::Hot(rows) => Some(rows),
+            SegmentRows::Cold(_) => None,
+        }
+    }
+}
+
 impl Closed {
     /// The row that holds the slice's last revision, unless the slice predates v3.
     pub(super) fn revision_row(&self) -> Option<(RowKey, Row)> {

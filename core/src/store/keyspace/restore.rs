@@ -6,8 +6,10 @@ use core::mem;
 
 use super::{DirectoryRow, Keyspace, NodeRef, parent, sorted};
 use crate::ids::V3Revision;
+use crate::store::ValueSource;
 use crate::store::btree::{BTree, Builder};
 use crate::store::key::{Key, Keys};
+use crate::store::residency::Footprint;
 use crate::store::v3::SharedLeases;
 use crate::store::{Path, Value};
 
@@ -37,13 +39,25 @@ impl Keyspace {
         mut leases: SharedLeases,
     ) -> Result<Self, Value> {
         let (paths, others) = (keys.paths.finish()?, keys.others.finish()?);
+        let mut footprint = Footprint::default();
         for (name, key) in paths.iter().chain(others.iter()) {
             leases.reattach(name, 0, key.lease());
+            footprint.add(name, key);
         }
+        let directories = BTree::from_sorted(sorted(directories)?);
+        let irregular = directories.iter();
+        let irregular =
+            irregular.filter(|(name, row)| !row.is_transient() || paths.contains_key(name));
         Ok(Self {
-            keys: Keys { paths, others },
-            directories: BTree::from_sorted(sorted(directories)?),
+            irregular: BTree::from_sorted(irregular.map(|it| (it.0.clone(), ())).collect()),
+            keys: Keys {
+                paths,
+                others,
+                source: ValueSource::default(),
+            },
+            directories,
             leases,
+            footprint,
         })
     }
 

@@ -13,15 +13,18 @@ use core::mem;
 use core::num::NonZeroUsize;
 
 use super::outcome::{Outcome, Part};
+use super::partial::Collected;
 use super::plan::{PlannedOp, Planner};
 use super::purge::Purging;
 use super::source::Source;
-use super::{Call, Delete, Error, MoveState, Op, OpResult, Reply, Request};
+use super::{Call, Delete, Error, MoveState, Op, Reply, Request};
 use crate::ids::{LogId, V2Index, V3Revision};
+use crate::membership::Membership;
 use crate::protocol::v3::ensure;
 use crate::protocol::{Entry, Payload};
 use crate::store::backlog::BYTES_PER_UNIT;
 use crate::store::request::CacheLookup;
+use crate::store::residency::OPERANDS_LOADED;
 use crate::store::{
     Action, Applied, CachedResponse, Command, Operation, Refusal, RequestKey, Store, StoreError,
 };
@@ -96,7 +99,9 @@ impl Store {
             }
             self.within_entry(entry, |store| store.run_command(command, call, budget))
         } else {
-            true
+            // A new cluster format may close the open slice, which needs all its records.
+            let is_new = |it: &Membership| it.format() > self.cluster_format();
+            !self.has_backlog() || !matches!(&entry.payload, Payload::Membership(it) if is_new(it))
         }
     }
 
@@ -194,7 +199,7 @@ impl Store {
             charge(budget, &name, 0);
             if self.keyspace.lease_of(&name) == id {
                 let record = self.delete_v3(name, revision, action);
-                *budget = budget.saturating_sub(record.payload_bytes() / BYTES_PER_UNIT);
+                *budget = budget.saturating_sub(record.resident_bytes() / BYTES_PER_UNIT);
             } else {
                 // The key was removed with its v2 directory, and only the lease still lists it.
                 self.keyspace.leases.detach(&name, id);
@@ -357,9 +362,11 @@ impl Store {
             Some(plan) => plan,
             None => {
                 let comparisons = budget.saturating_mul(self.thresholds.comparisons_per_unit);
-                let plan = write.planner.plan(op, self.keyspace.all(), comparisons);
+                let plan = write
+                    .planner
+                    .plan(op, self.keyspace.all(), comparisons, None);
                 self.work.add(write.planner.visited * work::VISIT);
-                let Some(plan) = plan else {
+                let Some(plan) = plan.expect(OPERANDS_LOADED) else {
                     return Ok(None);
                 };
                 self.check_plan(call, &plan)?;
@@ -385,8 +392,8 @@ impl Store {
         Ok(Some(Outcome::of_write(
             self.v3.revision,
             mem::take(&mut write.parts),
-            self.keyspace.all().bytes(),
-            self.thresholds.cheap_read_keys,
+            self.keyspace.all(),
+            &self.thresholds,
         )))
     }
 
@@ -414,8 +421,11 @@ impl Store {
                     &put.key,
                     put.value.len() + old.as_ref().map_or(0, |it| it.value.len()),
                 );
-                let prev_kv = old.filter(|_| put.prev_kv).map(|old| old.to_kv(&put.key));
-                Part::Ready(OpResult::Put { revision, prev_kv })
+                let mut previous = Collected::default();
+                if let Some(old) = old.filter(|_| put.prev_kv) {
+                    previous.push(&put.key, &old);
+                }
+                previous.into_put(revision).into()
             }
             PlannedOp::Delete(delete) => return self.run_delete(write, delete, budget),
         };
@@ -433,6 +443,21 @@ impl Store {
         }
         // The first call for this delete adds its result, while all keys can still be counted.
         if write.parts.len() == write.done {
+            if remaining >= self.thresholds.detached_keys_min {
+                let previous = delete.prev_kv.then(|| self.keyspace.all().clone());
+                charge(budget, &delete.keys.key, delete.keys.end.len());
+                self.work
+                    .add(4 * work::ROW + work::of_parents(&delete.keys.key));
+                if self.detach_range(&delete.keys, remaining, revision) {
+                    let previous = previous.map(|keys| Box::new((keys, delete.keys.clone())));
+                    write.parts.push(Part::Detached {
+                        revision,
+                        deleted: remaining as i64,
+                        previous,
+                    });
+                    return true;
+                }
+            }
             write.parts.push(Part::Deleted {
                 revision: if remaining > 0 {
                     revision

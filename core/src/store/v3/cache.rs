@@ -28,11 +28,13 @@ pub struct View {
     /// `None` for all keys.
     range: Option<KeyRange>,
     pub(super) revision: V3Revision,
-    /// Whether any key may have a locator in place of its value.
-    pub(super) has_locators: bool,
+    /// Whether any key may have a cold value.
+    pub(super) has_cold: bool,
     /// The store's count of displaced bytes when the underlying snapshot was taken.
     taken_at: u64,
     taken_bytes: u64,
+    /// The size of the cold values that undoing events has added. They take no memory.
+    cold_bytes: u64,
     /// The progress of a read that started from this view and gave up. A retry continues it, so a
     /// list that outlasts its client's timeout succeeds in the end.
     pub(super) unfinished: Option<Box<Rewind>>,
@@ -68,9 +70,10 @@ impl View {
             keys: live.clone(),
             range: None,
             revision,
-            has_locators: false,
+            has_cold: live.source.has_cold(),
             taken_at: live.displaced_bytes(),
             taken_bytes: live.bytes(),
+            cold_bytes: 0,
             unfinished: None,
         }
     }
@@ -81,7 +84,10 @@ impl View {
     }
 
     pub(super) fn set(&mut self, name: &Value, key: Option<Key>) {
-        self.has_locators |= key.as_ref().is_some_and(|key| key.has_locator);
+        self.has_cold |= key.as_ref().is_some_and(|key| key.value.cold().is_some());
+        if let Some(cold) = key.as_ref().and_then(|key| key.value.cold()) {
+            self.cold_bytes += u64::from(cold.length);
+        }
         self.keys.set(name, key);
     }
 
@@ -99,7 +105,7 @@ impl View {
         // Current plus displaced bytes is all that was ever put into a tree, so the growth of that
         // sum since the snapshot is what was added.
         let total = self.keys.bytes() + self.keys.displaced_bytes();
-        let added = total.saturating_sub(self.taken_bytes + self.taken_at);
+        let added = total.saturating_sub(self.taken_bytes + self.taken_at + self.cold_bytes);
         let unfinished = self.unfinished.as_ref();
         added.min(self.keys.bytes()) + unfinished.map_or(0, |it| it.view.restored_bytes())
     }
@@ -151,8 +157,9 @@ impl ViewCache {
             let mut own = BTreeMap::new();
             for (name, key) in keys.into_iter().flatten() {
                 if live.get(name).map(version) != Some(version(key)) {
-                    let bytes = NODE_OVERHEAD + (name.len() + key.value.len()) as u64;
-                    own.insert((name, version(key), key.has_locator), bytes);
+                    let value_bytes = key.value.bytes().map_or(0, <[u8]>::len);
+                    let bytes = NODE_OVERHEAD + (name.len() + value_bytes) as u64;
+                    own.insert((name, version(key), value_bytes), bytes);
                 }
             }
             if view.restored_bytes() > 0 {

@@ -152,7 +152,7 @@ impl Store {
 
     fn put_growth(&self, name: &Value, value: &Value, lease: i64) -> Size {
         let old = self.keyspace.all().get(name);
-        let key = Size::of_write(name.len(), value.len(), old) + Size::of_attaching(lease, old);
+        let key = self.write_growth(name.len(), value.len(), old) + Size::of_attaching(lease, old);
         if old.is_some() {
             return key;
         }

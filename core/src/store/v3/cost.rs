@@ -2,8 +2,11 @@
 //! charges reads to its budget by it, and refuses writes that would delay all others.
 
 use super::{Call, Op, Request};
+use super::{Compare, Target};
 use crate::store::Store;
+use crate::store::Usage;
 use crate::store::key::Keys;
+use crate::store::keyspace::NODE_OVERHEAD;
 use crate::work;
 
 /// The least cost of a range comparison. Writes in flight may fill the range before it applies.
@@ -17,6 +20,27 @@ const LEAF_COPY: u64 = 256;
 /// Multiplies the cost of a key's parent directories, because each also takes memory and a row in
 /// the next checkpoint.
 const PARENTS_FACTOR: u64 = 4;
+
+/// The compared bytes of large values that cost one unit. A member may have to read them from disk
+/// and keep them in memory together, while all other writes wait.
+const COMPARED_BYTES_PER_UNIT: u64 = 64;
+
+impl Compare {
+    /// The cost of the values that the request's size does not bound.
+    fn value_cost<'a>(&self, keys: impl FnOnce() -> Option<&'a Keys>) -> u64 {
+        let is_bounded = self.keys.end.is_empty() && !self.is_ordered();
+        if is_bounded || !matches!(self.target, Target::Value(_)) {
+            return 0;
+        }
+        // A store that fits in memory reads nothing. Otherwise resident values count too, because
+        // other members keep different ones. Names and tiny values are left out, roughly.
+        let keys = keys().filter(|keys| keys.source.has_cold());
+        let usage = keys
+            .map(|keys| Usage::of_keys(keys, &self.keys))
+            .unwrap_or_default();
+        usage.bytes.saturating_sub(usage.keys * 2 * NODE_OVERHEAD) / COMPARED_BYTES_PER_UNIT
+    }
+}
 
 impl Store {
     /// The work of answering a read or capturing its state. A read of a past revision also clones a
@@ -61,6 +85,11 @@ impl Request {
             }
             match op {
                 Op::Txn(txn) => {
+                    cost += txn
+                        .compare
+                        .iter()
+                        .map(|it| it.value_cost(&mut keys))
+                        .sum::<u64>();
                     let ranges = txn.compare.iter().filter(|it| !it.keys.end.is_empty());
                     for range in ranges {
                         let count = keys().map_or(0, |keys| keys.count(&range.keys));

@@ -9,8 +9,8 @@ use crate::ids::V3Revision;
 use crate::store::history::{Segment, SegmentRows, WholeSlices};
 use crate::store::tag::Effect;
 use crate::store::{
-    Action, Event, HistoryLost, NodeState, Outline, Record, SliceEvents, SliceId, SliceReader,
-    Store, Value,
+    Action, Event, HistoryLost, NodeState, Record, SliceEvents, SliceId, SliceReader, Store,
+    Stored, Value, ValueRef, ValueSource,
 };
 use crate::time::ClusterTime;
 
@@ -30,6 +30,7 @@ pub struct HistoryView {
     /// The revision of the last explicit compaction, or -1.
     pub compacted: V3Revision,
     clock: ClusterTime,
+    source: ValueSource,
     segments: Vec<Segment>,
     stored: Vec<Segment>,
 }
@@ -117,6 +118,7 @@ impl Store {
             oldest,
             compacted: self.v3_compacted(),
             clock: self.clock,
+            source: self.source().clone(),
             segments: self.history.segments(oldest - 1, revision),
             stored: self.history.stored_segments(),
         }
@@ -166,14 +168,18 @@ impl HistoryQuery {
     }
 }
 
-impl Event {
+impl<V> Event<V> {
     /// Whether a v2 directory gains or loses a TTL, or a v2 refresh gives a key one.
     #[must_use]
     pub fn changes_ttl(&self) -> bool {
         let had_ttl = self.previous.as_ref().is_some_and(|it| it.lease.is_some());
+        let has_effect = self
+            .audience
+            .tag()
+            .is_some_and(|it| it.effect != Effect::None);
         // A key has a value, and a directory has none. A refresh has no v3 effect.
         match self.node.value {
-            Some(_) => !had_ttl && self.node.lease.is_some() && self.effect() == Effect::None,
+            Some(_) => !had_ttl && self.node.lease.is_some() && !has_effect,
             None => had_ttl != self.node.lease.is_some(),
         }
     }
@@ -201,38 +207,40 @@ impl HistoryView {
         query: &HistoryQuery,
         reader: &mut dyn SliceReader,
     ) -> Result<HistoryPage, HistoryGone> {
-        // For each event, the lengths of its value and previous value if they are still on disk,
-        // and otherwise 0. Those values are locators, which are resolved below.
-        let mut omitted = Vec::new();
-        let mut page = self.select(query, reader, &mut omitted)?;
-        let mut locators = Vec::new();
-        for (event, [value_bytes, previous_bytes]) in page.events.iter_mut().zip(omitted) {
-            let WatchEvent { kv, prev_kv, .. } = &mut event.change;
-            if value_bytes > 0 {
-                locators.push(&mut kv.value);
-            }
-            if previous_bytes > 0
-                && let Some(previous) = prev_kv
-            {
-                locators.push(&mut previous.value);
-            }
-        }
+        let mut cold = Vec::new();
+        let mut page = self.select(query, reader, &mut cold)?;
         if query.omits_values {
-            locators.into_iter().for_each(|it| *it = Value::default());
-        } else if reader.resolve(&mut locators).is_err() {
-            let last = page.events.last().map_or(self.revision, |it| it.revision);
-            return Err(HistoryGone { oldest: last + 1 });
+            return Ok(page);
+        }
+        cold.truncate(page.events.len());
+        let references = Vec::from_iter(cold.iter().flatten().flatten().copied());
+        let mut values = self
+            .source
+            .read(&references)
+            .into_iter()
+            .map_while(Result::ok);
+        let oldest = page.events.last().map_or(self.revision, |it| it.revision) + 1;
+        for (event, cold) in page.events.iter_mut().zip(cold) {
+            let WatchEvent { kv, prev_kv, .. } = &mut event.change;
+            for (kv, _) in [Some(kv), prev_kv.as_mut()]
+                .into_iter()
+                .zip(cold)
+                .filter(|it| it.1.is_some())
+            {
+                let value = values.next().ok_or(HistoryGone { oldest })?;
+                kv.expect("the event has this value").value = value;
+            }
         }
         Ok(page)
     }
 
-    /// Returns a page whose large values may still be locators. For each of its events, `omitted`
-    /// gets the lengths of those values, as in [`Outline::omitted`].
+    /// Returns a page whose cold values are empty. For each of its events, `cold` gets the
+    /// references of those.
     fn select(
         &self,
         query: &HistoryQuery,
         reader: &mut dyn SliceReader,
-        omitted: &mut Vec<[u32; 2]>,
+        cold: &mut Vec<[Option<ValueRef>; 2]>,
     ) -> Result<HistoryPage, HistoryGone> {
         let (from, to) = (query.from.revision, query.to.min(self.revision));
         if from < self.oldest {
@@ -262,9 +270,9 @@ impl HistoryView {
                 }
                 loads += 1;
             }
-            let outline = outline_of(segment, reader)?;
-            let start = outline.rows.partition_point(|row| row.v3_revision() < from);
-            for (position, row) in outline.rows.iter().enumerate().skip(start) {
+            let events = events_of(segment, reader)?;
+            let start = events.partition_point(|row| row.v3_revision() < from);
+            for row in events.iter().skip(start) {
                 if row.v3_revision() > to {
                     return Ok(page);
                 }
@@ -284,7 +292,7 @@ impl HistoryView {
                     skipped += 1;
                     continue;
                 }
-                let Some(event) = HistoryEvent::of(row, outline.omitted_at(position)) else {
+                let Some(event) = HistoryEvent::of(row) else {
                     continue;
                 };
                 let values = if query.has_values {
@@ -308,7 +316,7 @@ impl HistoryView {
                 }
                 page.bytes += bytes;
                 page.events.push(event);
-                omitted.push(outline.omitted_at(position));
+                cold.push(row.cold_values());
             }
         }
         Ok(page)
@@ -335,11 +343,10 @@ impl HistoryView {
                 slices.push(info.id);
                 continue;
             }
-            let outline = outline_of(segment, reader)?;
-            for (position, row) in outline.rows.iter().enumerate() {
+            let events = events_of(segment, reader)?;
+            for row in events.iter() {
                 if row.v3_revision() > after {
-                    let values = value_bytes(&row.event(), outline.omitted_at(position));
-                    visit(&row.key(), row.path().len() + values);
+                    visit(&row.key(), row.payload_bytes());
                 }
             }
         }
@@ -364,7 +371,7 @@ impl HistoryView {
         if stamp >= self.clock {
             found = Some(self.revision);
         } else if let Some(segment) = self.segments.get(earlier) {
-            let rows = outline_of(segment, &mut WholeSlices(load))?.rows;
+            let rows = events_of(segment, &mut WholeSlices(load))?;
             let row = rows[..rows.partition_point(|row| row.at() <= stamp)].last();
             found = found.max(row.map(Record::v3_revision));
         }
@@ -382,24 +389,26 @@ impl HistoryView {
         let Some(segment) = self.segments.first() else {
             return Ok(self.clock);
         };
-        let rows = outline_of(segment, &mut WholeSlices(load))?.rows;
+        let rows = events_of(segment, &mut WholeSlices(load))?;
         let first = rows.get(rows.partition_point(|row| row.v3_revision() < self.oldest));
         Ok(first.map_or(self.clock, Record::at))
     }
 }
 
 impl HistoryEvent {
-    /// `omitted` has the lengths of the record's value and previous value if a locator stands in
-    /// their place, and otherwise 0. Returns `None` for a record without v3 fields.
-    fn of(record: &Record, omitted: [u32; 2]) -> Option<Self> {
+    /// Its cold values are empty. Returns `None` for a record without v3 fields.
+    fn of(record: &Record) -> Option<Self> {
         let row = &*record.event();
         let tag = row.tag()?;
         // A record shows a v3 lease to v2 as a TTL. Only a node without a lease has a TTL of its
         // own.
-        let deadline = |node: Option<&NodeState>, lease: i64| {
+        let deadline = |node: Option<&NodeState<Stored>>, lease: i64| {
             Some(node?.lease.filter(|_| lease == 0)?.deadline)
         };
-        let mut change = WatchEvent::of(record)?;
+        let values = row
+            .values()
+            .map(|it| Some(it?.resident().unwrap_or_default()));
+        let mut change = WatchEvent::of(row, values)?;
         // A directory has no v3 metadata, so only its path and the revision are reported.
         if row.node.value.is_none() {
             change.is_delete = row.action.removes();
@@ -411,7 +420,7 @@ impl HistoryEvent {
         }
         Some(Self {
             change,
-            value_bytes: value_bytes(row, omitted),
+            value_bytes: row.payload_bytes() - row.path.len(),
             revision: row.v3_revision(),
             at: row.at,
             is_expiry: row.action == Action::Expire,
@@ -422,17 +431,7 @@ impl HistoryEvent {
     }
 }
 
-fn value_bytes(row: &Event, omitted: [u32; 2]) -> usize {
-    let bytes = |node: Option<&NodeState>, omitted: u32| match omitted {
-        0 => node
-            .and_then(|it| it.value.as_ref())
-            .map_or(0, |it| it.len()),
-        length => length as usize,
-    };
-    bytes(Some(&row.node), omitted[0]) + bytes(row.previous.as_ref(), omitted[1])
-}
-
-fn outline_of(segment: &Segment, reader: &mut dyn SliceReader) -> Result<Outline, HistoryGone> {
+fn events_of(segment: &Segment, reader: &mut dyn SliceReader) -> Result<SliceEvents, HistoryGone> {
     let oldest = segment.last.saturating_add(1);
     segment.load(reader).or(Err(HistoryGone { oldest }))
 }

@@ -82,6 +82,14 @@ impl SharedLeases {
         self.due.iter().map(|&((_, id), _)| id)
     }
 
+    /// A copy that supports only [`get`](Self::get), and so keeps no keys alive.
+    pub(super) fn without_keys(&self) -> Self {
+        Self {
+            rows: self.rows.clone(),
+            ..Self::default()
+        }
+    }
+
     pub(in crate::store) const fn attachments(&self) -> usize {
         self.attached.len()
     }

@@ -8,8 +8,9 @@
 //! | `mutate` | Change one key, and keep v2's view of it consistent |
 //! | `history_view` | List changes in pages, regardless of compaction |
 //! | `lease` | Leases and their keys |
+//! | `range` | Select, sort and limit the keys of a range |
 //! | `purge` | Remove history, and the other copies of old values |
-//! | `read`, `source`, `outcome`, `cache` | Capture what a read needs, and evaluate it later |
+//! | `read`, `source`, `outcome`, `partial`, `cache` | Capture a read, and evaluate it later |
 //!
 //! The v3 revision is a second counter beside the v2 index. It is 0 until cluster format 3.
 
@@ -22,13 +23,16 @@ mod history_view;
 mod lease;
 mod mutate;
 mod outcome;
+mod partial;
 mod plan;
 mod purge;
+mod range;
 mod read;
 mod source;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use batch::load_records;
 pub use batch::{Batch, Notification, WatchEvent, WatchUpdate};
 pub use cache::View;
 pub(crate) use cache::ViewCache;

@@ -3,14 +3,15 @@
 //! Each change adds a tagged record to history, which takes its own v2 index. When a directory
 //! shadows a key, v2 watchers see the key deleted, and set again when the directory is removed.
 
-use alloc::sync::Arc;
+use alloc::boxed::Box;
 
-use super::{KeyValue, Put, SharedLease};
+use super::{KeyRange, KeyValue, Put, SharedLease};
 use crate::ids::V3Revision;
+use crate::store::backlog::{RangeRemoval, Task};
 use crate::store::key::{Key, Origin};
 use crate::store::keyspace::NodeRef;
 use crate::store::tag::{Effect, Meta, RevisionTag, Visibility};
-use crate::store::{Action, Audience, Event, NodeState, Path, Record, Store, Value};
+use crate::store::{Action, Audience, Event, NodeState, Path, Record, Store, Stored, Value};
 
 impl Store {
     /// Writes a key at `revision` and returns its previous state. With `imported`, the key gets
@@ -34,14 +35,14 @@ impl Store {
         };
         let id = self.next_change();
         let mut node = NodeState {
-            value: Some(put.value.clone()),
+            value: Some(self.new_value(put.value.clone())),
             created: id,
             modified: id,
             lease: self.keyspace.leases.get(lease).map(SharedLease::to_v2),
         };
         if let (Some(old), Some(previous)) = (&old, &previous) {
             if put.ignore_value {
-                node.value.clone_from(&previous.value);
+                node.value = Some(self.kept_value(&old.value));
             }
             if put.ignore_lease && old.ttl().is_some() {
                 // The expiry queue identifies a TTL by its node's creation, so that must not
@@ -98,11 +99,35 @@ impl Store {
         record
     }
 
+    /// Deletes the `count` keys of `range` at `revision`, and leaves their events to the backlog.
+    /// Returns false, and does nothing, if they must be deleted one by one.
+    pub(super) fn detach_range(
+        &mut self,
+        range: &KeyRange,
+        count: usize,
+        revision: V3Revision,
+    ) -> bool {
+        let Some(nodes) = self.keyspace.detach_range(&mut self.tracker, range) else {
+            return false;
+        };
+        self.defer(Task::Range(Box::new(RangeRemoval {
+            nodes,
+            leases: self.keyspace.leases.without_keys(),
+            next: self.v2_index.next(),
+            at: self.clock,
+            revision,
+        })));
+        self.v2_index = self.v2_index.plus(count as u64);
+        self.v3.revision = revision;
+        true
+    }
+
     /// Removes the empty directories above a removed node, if v3 created them only as its parents.
     pub(in crate::store) fn prune_parents(&mut self, path: &Path) {
         for parent in path.ancestors() {
             let row = self.keyspace.directories().get(&*parent);
-            if !row.is_some_and(|row| row.is_transient() && row.children == 0) {
+            let is_empty = |row| !self.keyspace.has_children(&parent, row);
+            if !row.is_some_and(|row| row.is_transient() && is_empty(row)) {
                 return;
             }
             self.keyspace.take(&mut self.tracker, &parent);
@@ -117,6 +142,7 @@ impl Store {
         };
         let node = NodeState {
             modified: self.next_change(),
+            value: Some(self.kept_value(&key.value)),
             ..self.state(NodeRef::Key(key))
         };
         let mut tag = RevisionTag::new(
@@ -148,11 +174,11 @@ impl Store {
         &mut self,
         path: Path,
         is_path: bool,
-        node: NodeState,
-        previous: Option<NodeState>,
+        node: NodeState<Stored>,
+        previous: Option<NodeState<Stored>>,
         tag: RevisionTag,
     ) {
-        let row = Arc::new(Event {
+        let row = Record::from(Event {
             id: node.modified,
             at: self.clock,
             action: Action::Set,
@@ -163,13 +189,13 @@ impl Store {
         });
         self.keyspace
             .put_versioned(&mut self.tracker, &row, is_path);
-        self.record_versioned(row.into());
+        self.record_versioned(row);
     }
 
     fn record_removal(
         &mut self,
         path: Path,
-        node: NodeState,
+        node: NodeState<Stored>,
         action: Action,
         tag: RevisionTag,
     ) -> Record {

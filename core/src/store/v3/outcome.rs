@@ -6,17 +6,23 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::{IntoIter, Vec};
 
+use super::partial::{Collected, Loading, Partial};
 use super::plan::{PlannedOp, Planner};
 use super::source::Source;
-use super::{Error, KeyRange, KeyValue, Op, OpResult, Range, Reply, View, WatchEvent};
+use super::{Error, KeyRange, KeyValue, Op, OpResult, Range, Reply, View};
 use crate::encoding;
 use crate::ids::{ChangeId, V3Revision};
+use crate::protocol::v3::ensure;
 use crate::store::history::WholeSlices;
+use crate::store::key::{Key, Keys};
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
+use crate::store::value_source::next_chunk;
 use crate::store::{
     Action, Audience, Auth, CachedResponse, Event, HistoryLost, NodeState, Path, Record,
     SliceEvents, SliceId, SliceReader,
 };
+use crate::store::{ColdKeys, ValueSource};
+use crate::thresholds::Thresholds;
 use crate::time::ClusterTime;
 
 /// The result of HashKV for a store without keys, which is the same as in etcd.
@@ -40,12 +46,21 @@ pub struct Outcome {
 #[derive(Clone, Debug)]
 enum Body {
     Ready(Result<Reply, Error>),
-    Written(Vec<Part>),
+    Written(Box<Written>),
     Read(Box<Read>),
 }
 
 #[derive(Clone, Debug)]
+struct Written {
+    parts: Vec<Part>,
+    source: ValueSource,
+    loaded_bytes_max: u64,
+}
+
+#[derive(Clone, Debug)]
 pub(super) enum Read {
+    /// A small range that lacks only its cold values.
+    Cold(Box<Partial>, ValueSource),
     Range(Range, Source),
     Txn(Op, Source),
     Hash {
@@ -80,6 +95,13 @@ pub(super) enum Part {
         deleted: i64,
         records: Vec<Record>,
     },
+    /// A delete that has detached its keys. `previous` has them if the client wants their values.
+    Detached {
+        revision: V3Revision,
+        deleted: i64,
+        previous: Option<Box<(Keys, KeyRange)>>,
+    },
+    Cold(Box<Partial>),
     Branch {
         succeeded: bool,
         len: usize,
@@ -100,11 +122,46 @@ impl Part {
         }
     }
 
-    fn records(&self) -> &[Record] {
+    /// The number of keys that evaluation takes from the part, or `None` if it needs the disk,
+    /// history or more than `keys_max`.
+    fn cheap_keys(&self, keys_max: usize) -> Option<usize> {
         match self {
-            Self::Deleted { records, .. } => records,
-            Self::Ready(_) | Self::Branch { .. } | Self::Deferred { .. } => &[],
+            Self::Ready(_) | Self::Branch { .. } | Self::Detached { previous: None, .. } => Some(0),
+            Self::Deleted { records, .. } if records.len() > keys_max => None,
+            Self::Deleted { records, .. } => {
+                let is_resident = records.iter().all(|it| it.cold_values() == [None; 2]);
+                is_resident.then_some(records.len())
+            }
+            Self::Detached { .. } | Self::Cold(_) | Self::Deferred { .. } => None,
         }
+    }
+
+    /// The memory that evaluating it takes, unless it is a deferred range.
+    fn evaluation_bytes(&self) -> u64 {
+        let handles = size_of::<KeyValue>() as u64;
+        match self {
+            Self::Ready(_) | Self::Branch { .. } | Self::Deferred { .. } => 0,
+            Self::Cold(partial) => partial.cold_bytes(),
+            Self::Deleted { records, .. } => {
+                // The allocations of a name and a value take about as much again as their handles.
+                let copied = |it: &Record| it.shared().map_or(it.payload_bytes(), |_| 0);
+                records
+                    .iter()
+                    .map(|it| 2 * handles + copied(it) as u64)
+                    .sum()
+            }
+            Self::Detached { previous, .. } => {
+                let keys = previous.iter().flat_map(|it| it.0.range(&it.1));
+                let cold = |key: &Key| key.value.cold().map_or(0, |it| u64::from(it.length));
+                keys.map(|(_, key)| handles + cold(key)).sum()
+            }
+        }
+    }
+}
+
+impl From<Partial> for Part {
+    fn from(partial: Partial) -> Self {
+        partial.complete().map_or_else(Self::Cold, Self::Ready)
     }
 }
 
@@ -123,28 +180,27 @@ impl Outcome {
         }
     }
 
-    /// The outcome of a write, evaluated at once unless it has deferred ranges, or returns more
-    /// than `cheap_keys` deleted keys.
+    /// The outcome of a write that has left `keys`. It is evaluated at once if that is cheap.
     pub(super) fn of_write(
         revision: V3Revision,
         parts: Vec<Part>,
-        store_bytes: u64,
-        cheap_keys: usize,
+        keys: &Keys,
+        thresholds: &Thresholds,
     ) -> Self {
-        let deleted: usize = parts.iter().map(|part| part.records().len()).sum();
-        if deleted > cheap_keys || parts.iter().any(|it| matches!(it, Part::Deferred { .. })) {
-            return Self {
-                revision,
-                body: Body::Written(parts),
-            };
+        let keys_max = thresholds.cheap_read_keys;
+        let count: Option<usize> = parts.iter().map(|it| it.cheap_keys(keys_max)).sum();
+        if count.is_none_or(|count| count > keys_max) {
+            let body = Body::Written(Box::new(Written {
+                parts,
+                source: keys.source.clone(),
+                loaded_bytes_max: thresholds.loaded_bytes_max,
+            }));
+            return Self { revision, body };
         }
-        // All parts are ready, so nothing is read from history and the reader is never called.
-        let reply = assemble(
-            parts,
-            store_bytes,
-            &|| true,
-            &mut WholeSlices(|_| Err(HistoryLost)),
-        );
+        // All parts are ready, so nothing is read from disk and the reader is never called.
+        let mut assembler = Assembler::new(parts, &keys.source, &|| true, 0);
+        assembler.store_bytes = keys.bytes();
+        let reply = assembler.assemble(&mut WholeSlices(|_| Err(HistoryLost)));
         Self::ready(revision, reply.or(Err(Error::ResultLost)))
     }
 
@@ -177,31 +233,39 @@ impl Outcome {
                 });
                 source
             }
-            Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => return false,
+            Read::Cold(..) | Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => {
+                return false;
+            }
         };
-        source.history.is_empty() && !source.reads_disk() && cost <= source.cheap_keys
+        source.history.is_empty() && cost <= source.cheap_keys && !read.has_cold_values()
     }
 
     /// The memory that [`evaluate`](Self::evaluate) needs for its ranges, judged by the current
-    /// keys. Both branches of a transaction count. Keys and values are shared with the store.
+    /// keys. Both branches of a transaction count. Keys and resident values are shared with the
+    /// store.
     #[must_use]
     pub fn evaluation_bytes(&self) -> usize {
-        let (mut results, mut temporary, mut decoded) = (0_usize, 0, 0);
+        let (mut results, mut temporary, mut others) = (0_usize, 0, 0);
+        let mut cold = 0;
         let mut add = |range: &Range, source: &Source| {
             results = results.saturating_add(range.result_bytes(&source.start.keys));
+            if source.start.has_cold {
+                cold += range.cold_bytes(&source.start.keys);
+            }
             temporary = range.temporary_bytes(&source.start.keys).max(temporary);
         };
         match &self.body {
             Body::Ready(_) => {}
-            Body::Written(parts) => {
-                for part in parts {
-                    decoded += part.records().iter().map(decoded_bytes).sum::<usize>();
+            Body::Written(written) => {
+                for part in &written.parts {
+                    others += part.evaluation_bytes();
                     if let Part::Deferred { range, source, .. } = part {
                         add(range, source);
                     }
                 }
             }
             Body::Read(read) => match &**read {
+                Read::Cold(partial, _) => others = partial.cold_bytes(),
                 Read::Range(range, source) => add(range, source),
                 Read::Txn(op, source) => op.visit(&mut |op| {
                     if let Op::Range(range) = op {
@@ -211,7 +275,8 @@ impl Outcome {
                 Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => {}
             },
         }
-        results.saturating_add(temporary).saturating_add(decoded)
+        let others = usize::try_from(others + cold).unwrap_or(usize::MAX);
+        results.saturating_add(temporary).saturating_add(others)
     }
 
     /// Whether [`evaluate`](Self::evaluate) may load history slices.
@@ -219,20 +284,36 @@ impl Outcome {
     pub fn reads_disk(&self) -> bool {
         match &self.body {
             Body::Ready(_) => false,
-            Body::Written(parts) => parts
-                .iter()
-                .any(|part| matches!(part, Part::Deferred { source, .. } if source.reads_disk())),
+            Body::Written(written) => written.parts.iter().any(
+                |part| matches!(part, Part::Deferred { source, .. } if source.reads_history()),
+            ),
             Body::Read(read) => match &**read {
                 Read::Range(_, source) | Read::Txn(_, source) | Read::Hash { source, .. } => {
-                    source.reads_disk()
+                    source.reads_history()
                 }
-                Read::Leases { .. } | Read::LeaseKeys { .. } => false,
+                Read::Cold(..) | Read::Leases { .. } | Read::LeaseKeys { .. } => false,
             },
         }
     }
 
-    /// Computes the reply. A returned view speeds up later pages if it is passed to
-    /// [`Input::CacheView`](crate::replica::Input::CacheView).
+    /// If this is a small read that lacks only cold values, their size.
+    #[must_use]
+    pub fn small_read_bytes(&self) -> Option<usize> {
+        let is_small = matches!(&self.body, Body::Read(read) if matches!(**read, Read::Cold(..)));
+        is_small.then(|| self.evaluation_bytes())
+    }
+
+    /// Adds the cold keys of a small read to `keys`, since they may soon be read again.
+    pub(crate) fn find_cold_keys(&self, keys: &mut ColdKeys) {
+        if let Body::Read(read) = &self.body
+            && let Read::Cold(partial, _) = &**read
+        {
+            partial.find_cold_keys(keys);
+        }
+    }
+
+    /// Computes the reply, which blocks for cold values. A returned view speeds up later pages if
+    /// it is passed to [`Input::CacheView`](crate::replica::Input::CacheView).
     pub fn evaluate(
         self,
         load: impl FnMut(SliceId) -> Result<SliceEvents, HistoryLost>,
@@ -260,8 +341,10 @@ impl Outcome {
         let mut view = None;
         let reply = match self.body {
             Body::Ready(reply) => reply,
-            Body::Written(parts) => {
-                assemble(parts, 0, is_wanted, reader).or(Err(Error::ResultLost))
+            Body::Written(it) => {
+                let assembler =
+                    Assembler::new(it.parts, &it.source, is_wanted, it.loaded_bytes_max);
+                assembler.assemble(reader).or(Err(Error::ResultLost))
             }
             Body::Read(read) => read.evaluate(self.revision, is_wanted, reader, &mut view),
         };
@@ -335,6 +418,27 @@ impl Outcome {
 }
 
 impl Read {
+    /// Whether a small read of the current keys may need a cold value.
+    fn has_cold_values(&self) -> bool {
+        let (Self::Range(_, source) | Self::Txn(_, source)) = self else {
+            return false;
+        };
+        let (keys, mut compared, mut has_cold) = (&source.start.keys, ColdKeys::default(), false);
+        match self {
+            _ if !source.start.has_cold => {}
+            Self::Range(range, _) => has_cold = range.cold_bytes(keys) > 0,
+            Self::Txn(op, _) => op.visit(&mut |op| match op {
+                Op::Range(range) => has_cold |= range.cold_bytes(keys) > 0,
+                Op::Txn(txn) => {
+                    (txn.compare.iter()).for_each(|it| it.find_operands(keys, &mut compared))
+                }
+                Op::Put(_) | Op::Delete(_) => {}
+            }),
+            Self::Cold(..) | Self::Hash { .. } | Self::Leases { .. } | Self::LeaseKeys { .. } => {}
+        }
+        has_cold || !compared.is_empty()
+    }
+
     fn evaluate(
         self,
         current: V3Revision,
@@ -343,11 +447,15 @@ impl Read {
         view: &mut Option<View>,
     ) -> Result<Reply, Error> {
         Ok(match self {
+            Self::Cold(partial, ref source) => {
+                Reply::Kv(partial.finish(Loading { source, is_wanted })?)
+            }
             Self::Range(range, source) => {
                 // Even a failed read returns the view that it has reached, for the cache.
                 let mut past = source.start.clone();
                 let rewound = source.rewind(&mut past, &range.keys, range.revision, reader);
-                let result = rewound.and_then(|()| past.read(&range, current, reader));
+                let read = |()| source.read((&past, &range), current, is_wanted, &mut 0);
+                let result = rewound.and_then(read);
                 if past.oldest().revision < source.start.revision {
                     *view = Some(past.within(range.keys));
                 }
@@ -355,16 +463,26 @@ impl Read {
             }
             Self::Txn(op, source) => {
                 let source = Arc::new(source);
-                let (mut planner, mut plan) = (Planner::default(), None);
+                let (mut planner, mut plan, keys) = (Planner::default(), None, &source.start.keys);
+                let loading = Loading {
+                    source: &keys.source,
+                    is_wanted,
+                };
                 while plan.is_none() && is_wanted() {
-                    plan = planner.plan(&op, &source.start.keys, UNCHECKED_KEYS_MAX);
+                    plan = planner.plan(&op, keys, UNCHECKED_KEYS_MAX, Some(loading))?;
                 }
                 let parts = plan.into_iter().flatten().filter_map(|op| match op {
                     PlannedOp::Branch { succeeded, len } => Some(Part::Branch { succeeded, len }),
                     PlannedOp::Range(range) => Some(Part::deferred(current, range, source.clone())),
                     PlannedOp::Put(_) | PlannedOp::Delete(_) => None,
                 });
-                assemble(parts.collect(), 0, is_wanted, reader)?
+                Assembler::new(
+                    parts.collect(),
+                    &keys.source,
+                    is_wanted,
+                    source.loaded_bytes_max,
+                )
+                .assemble(reader)?
             }
             Self::Hash {
                 source,
@@ -373,10 +491,16 @@ impl Read {
             } => {
                 let (all, mut bytes, mut hash) = (KeyRange::all(), Vec::new(), 0);
                 let past = source.rewound(&all, revision, reader)?;
-                for (name, key) in past.with_values(&all, reader)?.range(&all) {
-                    bytes.clear();
-                    encoding::put(&mut bytes, &(name, &key.value, key.meta()));
-                    hash = crc32c::crc32c_append(hash, &bytes);
+                let (source, mut keys) = (&past.keys.source, past.keys.range(&all).peekable());
+                while keys.peek().is_some() {
+                    let chunk = next_chunk(&mut keys, UNCHECKED_KEYS_MAX, |it| it.1.value.len());
+                    let values =
+                        Loading { source, is_wanted }.values(chunk.iter().map(|it| &it.1))?;
+                    for ((name, key), value) in chunk.into_iter().zip(values) {
+                        bytes.clear();
+                        encoding::put(&mut bytes, &(name, value, key.meta()));
+                        hash = crc32c::crc32c_append(hash, &bytes);
+                    }
                 }
                 Reply::Hash {
                     // Tools treat 0 as a missing hash.
@@ -418,35 +542,52 @@ impl Read {
     }
 }
 
-/// Builds a reply from parts in pre-order. `store_bytes` is the size of all keys, for the response
-/// limit. A deferred part raises it to the size of the state that it reads.
-fn assemble(
-    parts: Vec<Part>,
-    store_bytes: u64,
-    is_wanted: &dyn Fn() -> bool,
-    reader: &mut dyn SliceReader,
-) -> Result<Reply, Error> {
-    let mut assembler = Assembler {
-        parts: parts.into_iter(),
-        is_wanted,
-        store_bytes,
-        returned_bytes: 0,
-    };
-    assembler.next_result(reader).map(Reply::Kv)
-}
-
+/// Builds a reply from parts in pre-order.
 struct Assembler<'a> {
-    is_wanted: &'a dyn Fn() -> bool,
+    loading: Loading<'a>,
     parts: IntoIter<Part>,
+    /// The size of all keys, for the response limit. A deferred part raises it to the size of the
+    /// state that it reads.
     store_bytes: u64,
     returned_bytes: u64,
+    loaded_bytes: u64,
+    loaded_bytes_max: u64,
 }
 
-impl Assembler<'_> {
+impl<'a> Assembler<'a> {
+    fn new(
+        parts: Vec<Part>,
+        source: &'a ValueSource,
+        is_wanted: &'a dyn Fn() -> bool,
+        loaded_bytes_max: u64,
+    ) -> Self {
+        Self {
+            loading: Loading { source, is_wanted },
+            parts: parts.into_iter(),
+            store_bytes: 0,
+            returned_bytes: 0,
+            loaded_bytes: 0,
+            loaded_bytes_max,
+        }
+    }
+
+    fn assemble(mut self, reader: &mut dyn SliceReader) -> Result<Reply, Error> {
+        self.next_result(reader).map(Reply::Kv)
+    }
+
+    fn finish(&mut self, partial: Partial) -> Result<OpResult, Error> {
+        self.loaded_bytes += partial.cold_bytes();
+        ensure(
+            self.loaded_bytes <= self.loaded_bytes_max,
+            Error::TooManyValues,
+        )?;
+        partial.finish(self.loading)
+    }
+
     /// Evaluates the next part, with the parts of its branch if it is a transaction.
     fn next_result(&mut self, reader: &mut dyn SliceReader) -> Result<OpResult, Error> {
         let part = self.parts.next().ok_or(Error::ResultLost)?;
-        if !(self.is_wanted)() {
+        if !(self.loading.is_wanted)() {
             return Err(Error::ResultLost);
         }
         let result = match part {
@@ -456,30 +597,36 @@ impl Assembler<'_> {
                 deleted,
                 records,
             } => {
-                let mut prev_kvs = Vec::with_capacity(records.len());
-                prev_kvs.extend(records.iter().filter_map(|it| WatchEvent::of(it)?.prev_kv));
-                OpResult::Delete {
-                    revision,
-                    deleted,
-                    prev_kvs,
+                let mut previous = Collected::with_capacity(records.len());
+                for event in records.iter().map(Record::event) {
+                    if let Some(key) = event.key_before() {
+                        previous.push(event.path.as_key(), &key);
+                    }
                 }
+                self.finish(previous.into_delete(revision, deleted))?
             }
+            Part::Detached {
+                revision,
+                deleted,
+                previous: detached,
+            } => {
+                let count = detached.as_ref().map_or(0, |it| it.0.count(&it.1));
+                let mut previous = Collected::with_capacity(count);
+                for (name, key) in detached.iter().flat_map(|it| it.0.range(&it.1)) {
+                    previous.push(name, key);
+                }
+                self.finish(previous.into_delete(revision, deleted))?
+            }
+            Part::Cold(partial) => self.finish(*partial)?,
             Part::Deferred {
                 revision,
                 range,
                 source,
             } => {
                 let past = source.rewound(&range.keys, range.revision, reader)?;
-                let result = past.read(&range, revision, reader)?;
-                // `past.keys.bytes()` omits the large values that were left on disk, so add those
-                // that this range has fetched.
-                let omitted = if past.has_locators {
-                    returned_bytes(&result)
-                } else {
-                    0
-                };
-                self.store_bytes = self.store_bytes.max(past.keys.bytes() + omitted);
-                result
+                self.store_bytes = self.store_bytes.max(past.keys.bytes());
+                let is_wanted = self.loading.is_wanted;
+                source.read((&past, &range), revision, is_wanted, &mut self.loaded_bytes)?
             }
             Part::Branch { succeeded, len } => OpResult::Txn {
                 succeeded,
@@ -492,13 +639,6 @@ impl Assembler<'_> {
         let fits = self.returned_bytes <= self.store_bytes + OVERLAP_BYTES_MAX;
         fits.then_some(result).ok_or(Error::ResponseTooLarge)
     }
-}
-
-/// The memory of the key that `record` has deleted, in a reply. The allocations of a name and a
-/// value take about as much again as their handles.
-fn decoded_bytes(record: &Record) -> usize {
-    let copied = record.shared().map_or(record.payload_bytes(), |_| 0);
-    2 * size_of::<KeyValue>() + copied
 }
 
 fn returned_bytes(result: &OpResult) -> u64 {

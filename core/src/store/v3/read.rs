@@ -105,7 +105,7 @@ impl Store {
         let is_past = (1..current).contains(&range.revision)
             && !is_unchanged(live, &range.keys, range.revision);
         let source = if is_past {
-            self.source(
+            self.source_from(
                 cache.nearest(now, &range.keys, range.revision),
                 range.revision,
             )
@@ -116,35 +116,49 @@ impl Store {
                 let view = View::new(live, current).within(range.keys.clone());
                 cache.insert(now, view, self);
             }
-            if range.cost(live) <= self.thresholds.inline_read_keys {
-                return Outcome::ready(current, Ok(Reply::Kv(range.evaluate(live, current))));
+            if self.reads_inline(range) {
+                return match range.evaluate(live, current).complete() {
+                    Ok(result) => Outcome::ready(current, Ok(Reply::Kv(result))),
+                    Err(cold) => Outcome::of_read(current, Read::Cold(cold, live.source.clone())),
+                };
             }
-            self.source(None, current)
+            self.source_from(None, current)
         };
         Outcome::of_read(current, Read::Range(range.clone(), source))
     }
 
     pub(super) fn read_current(&self, range: &Range) -> Part {
         let (current, live) = (self.v3.revision, self.keyspace.all());
-        if range.cost(live) <= self.thresholds.inline_read_keys {
-            return Part::Ready(range.evaluate(live, current));
+        if self.reads_inline(range) {
+            return range.evaluate(live, current).into();
         }
-        Part::deferred(current, range.clone(), Arc::new(self.source(None, current)))
+        Part::deferred(
+            current,
+            range.clone(),
+            Arc::new(self.source_from(None, current)),
+        )
+    }
+
+    fn reads_inline(&self, range: &Range) -> bool {
+        let live = self.keyspace.all();
+        range.cost(live) <= self.thresholds.inline_read_keys
+            && !(range.sorts_by_value() && range.cold_bytes(live) > 0)
     }
 
     pub(super) fn source_for(&self, request: &Request) -> Source {
         let oldest = request.oldest_read_from(self.v3_floor());
-        self.source(None, oldest.unwrap_or(self.v3.revision))
+        self.source_from(None, oldest.unwrap_or(self.v3.revision))
     }
 
     /// A source that leads back to `oldest` from `view`, or else from the live keys.
-    fn source(&self, view: Option<&View>, oldest: V3Revision) -> Source {
+    fn source_from(&self, view: Option<&View>, oldest: V3Revision) -> Source {
         let live = || View::new(self.keyspace.all(), self.v3.revision);
         let start = view.cloned().unwrap_or_else(live);
         Source {
             floor: self.v3_floor(),
             cheap_keys: self.thresholds.cheap_read_keys,
             absent_bytes_max: self.thresholds.absent_key_bytes_max,
+            loaded_bytes_max: self.thresholds.loaded_bytes_max,
             history: self.history.segments(oldest, start.revision),
             start,
         }

@@ -1,21 +1,21 @@
-//! Evaluates v3 ranges on a [`View`]. For a past revision, it first undoes later events, which come
+//! Reads v3 ranges from a [`View`]. For a past revision, it first undoes later events, which come
 //! from history in [`Segment`]s. A read fetches only the values that it returns or sorts by.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use core::cmp::Ordering;
 use core::ops;
 
 use super::cache::Rewind;
-use super::{Error, KeyRange, KeyValue, OpResult, Range, SortBy, View};
+use super::partial::Loading;
+use super::{Error, KeyRange, OpResult, Range, View};
 use crate::ids::V3Revision;
 use crate::protocol::v3::ensure;
 use crate::store::history::{Segment, SegmentRows};
 use crate::store::key::{Key, Keys};
 use crate::store::keyspace::NODE_OVERHEAD;
 use crate::store::tag::Effect;
-use crate::store::{Outline, SliceReader, Value};
+use crate::store::{Record, SliceEvents, SliceReader, Value};
 
 /// The most versions of a key that a read goes back through before it searches forward instead.
 const VERSIONS_FOLLOWED_MAX: usize = 2;
@@ -26,6 +26,7 @@ pub(super) struct Source {
     pub(super) floor: V3Revision,
     pub(super) cheap_keys: usize,
     pub(super) absent_bytes_max: u64,
+    pub(super) loaded_bytes_max: u64,
     /// Oldest first.
     pub(super) history: Vec<Segment>,
 }
@@ -99,15 +100,15 @@ impl Source {
                 *through = segment.last;
                 continue;
             }
-            let outline = segment.load(reader)?;
-            for position in positions(&outline, revision, self.start.revision) {
-                let row = &outline.rows[position];
+            let events = segment.load(reader)?;
+            for position in positions(&events, revision, self.start.revision) {
+                let row = &events[position];
                 let is_change = row.effect() != Effect::None && range.contains(row.path());
                 if !is_change || !is_unresolved(view, &absent, row.path()) {
                     continue;
                 }
                 // The version is newer if this is a later change of a key that `absent` omits.
-                let key = outline.key_before(position).filter(is_old);
+                let key = key_before(&events[position]).filter(is_old);
                 if key.is_none() && absent_bytes < self.absent_bytes_max {
                     absent_bytes += NODE_OVERHEAD + row.path().len() as u64;
                     absent.insert(row.key());
@@ -140,7 +141,7 @@ impl Source {
                 break;
             };
             let change = self.first_change(range, meta.mod_revision - 1, reader)?;
-            key = change.and_then(|(outline, position)| outline.key_before(position));
+            key = change.and_then(|(events, position)| key_before(&events[position]));
             if key
                 .as_ref()
                 .is_some_and(|it| it.meta().mod_revision <= revision)
@@ -150,85 +151,70 @@ impl Source {
         }
         // Otherwise the key's first change after `revision` holds the version that it replaced.
         let change = self.first_change(range, revision, reader)?;
-        Ok(change.map_or(newest, |(outline, position)| outline.key_before(position)))
+        Ok(change.map_or(newest, |(events, position)| key_before(&events[position])))
     }
 
-    /// The first event in `range` after `revision`, as its segment's outline and a position in
+    /// The first event in `range` after `revision`, as its segment's events and a position in
     /// that.
     fn first_change(
         &self,
         range: &KeyRange,
         revision: V3Revision,
         reader: &mut dyn SliceReader,
-    ) -> Result<Option<(Outline, usize)>, Error> {
+    ) -> Result<Option<(SliceEvents, usize)>, Error> {
         for segment in &self.history[self.history.partition_point(|it| it.last <= revision)..] {
             if !segment.may_change(range, reader) {
                 continue;
             }
-            let outline = segment.load(reader)?;
-            let found = positions(&outline, revision, self.start.revision).find(|&position| {
-                let row = &outline.rows[position];
+            let events = segment.load(reader)?;
+            let found = positions(&events, revision, self.start.revision).find(|&position| {
+                let row = &events[position];
                 row.effect() != Effect::None && range.contains(row.path())
             });
             if let Some(position) = found {
-                return Ok(Some((outline, position)));
+                return Ok(Some((events, position)));
             }
         }
         Ok(None)
     }
 
-    pub(super) fn reads_disk(&self) -> bool {
-        self.start.has_locators || self.history.iter().any(Segment::is_cold)
+    pub(super) fn reads_history(&self) -> bool {
+        self.history.iter().any(Segment::is_cold)
     }
-}
 
-fn positions(outline: &Outline, after: V3Revision, through: V3Revision) -> ops::Range<usize> {
-    let end_of = |revision| (outline.rows).partition_point(|row| row.v3_revision() <= revision);
-    end_of(after)..end_of(through)
-}
-
-impl View {
-    /// Reads `range`, and of the values on disk only those that it returns or sorts by.
+    /// Reads `range` from `view`, and of the values on disk only those that it returns or sorts by.
+    /// `loaded_bytes` is what the request has read from disk so far.
     pub(super) fn read(
         &self,
-        range: &Range,
+        (view, range): (&View, &Range),
         current: V3Revision,
-        reader: &mut dyn SliceReader,
+        is_wanted: &dyn Fn() -> bool,
+        loaded_bytes: &mut u64,
     ) -> Result<OpResult, Error> {
-        if self.has_locators && range.sort_by == SortBy::Value && !range.count_only {
-            return Ok(range.evaluate(&self.with_values(&range.keys, reader)?, current));
+        // A cached view has an older source, which keeps its values on disk just as well.
+        let source = &view.keys.source;
+        let loading = Loading { source, is_wanted };
+        if view.has_cold && range.sorts_by_value() {
+            *loaded_bytes += range.cold_bytes(&view.keys);
+            ensure(*loaded_bytes <= self.loaded_bytes_max, Error::TooManyValues)?;
+            return range.evaluate_by_value(&view.keys, current, loading);
         }
-        let mut result = range.evaluate(&self.keys, current);
-        if let OpResult::Range { kvs, .. } = &mut result
-            && self.has_locators
-            && !range.keys_only
-        {
-            let is_on_disk = |name: &Value| self.keys.get(name).is_some_and(|it| it.has_locator);
-            let on_disk = kvs.iter_mut().filter(|kv| is_on_disk(&kv.key));
-            let mut locators = Vec::from_iter(on_disk.map(|kv| &mut kv.value));
-            reader.resolve(&mut locators).or(Err(Error::Compacted))?;
-        }
-        Ok(result)
+        let partial = range.evaluate(&view.keys, current);
+        *loaded_bytes += partial.cold_bytes();
+        ensure(*loaded_bytes <= self.loaded_bytes_max, Error::TooManyValues)?;
+        partial.finish(loading)
     }
+}
 
-    pub(super) fn with_values(
-        &self,
-        range: &KeyRange,
-        reader: &mut dyn SliceReader,
-    ) -> Result<Keys, Error> {
-        let mut keys = self.keys.clone();
-        if self.has_locators {
-            let on_disk = self.keys.range(range).filter(|(_, key)| key.has_locator);
-            let mut on_disk = Vec::from_iter(on_disk.cloned());
-            let mut locators = Vec::from_iter(on_disk.iter_mut().map(|(_, key)| &mut key.value));
-            reader.resolve(&mut locators).or(Err(Error::Compacted))?;
-            for (name, mut key) in on_disk {
-                key.has_locator = false;
-                keys.set(&name, Some(key));
-            }
-        }
-        Ok(keys)
-    }
+fn key_before(record: &Record) -> Option<Key> {
+    let mut key = record.event().key_before()?;
+    key.is_from_history = true;
+    Some(key)
+}
+
+fn positions(events: &[Record], after: V3Revision, through: V3Revision) -> ops::Range<usize> {
+    let end_of = |revision| events.partition_point(|row| row.v3_revision() <= revision);
+    end_of(after)..end_of(through)
 }
 
 impl Segment {
@@ -243,14 +229,14 @@ impl Segment {
         }
     }
 
-    pub(super) fn load(&self, reader: &mut dyn SliceReader) -> Result<Outline, Error> {
+    pub(super) fn load(&self, reader: &mut dyn SliceReader) -> Result<SliceEvents, Error> {
         match &self.rows {
-            SegmentRows::Hot(rows) => Ok(Outline::new(rows.clone(), Vec::new())),
+            SegmentRows::Hot(rows) => Ok(rows.clone()),
             // Retention may have deleted the file since the read began.
             SegmentRows::Cold(info) => {
-                let outline = reader.outline(info.id).ok();
-                let outline = outline.filter(|it| info.has_expected_bounds(&it.rows));
-                outline.ok_or(Error::Compacted)
+                let events = reader.events(info.id).ok();
+                let events = events.filter(|it| info.has_expected_bounds(it));
+                events.ok_or(Error::Compacted)
             }
         }
     }
@@ -275,124 +261,4 @@ pub(super) fn check_revision(
         revision <= 0 || revision >= floor.min(current),
         Error::Compacted,
     )
-}
-
-impl Range {
-    /// Reads the range from `keys`. In key order and without filters, it costs O(log n + limit).
-    pub(super) fn evaluate(&self, keys: &Keys, revision: V3Revision) -> OpResult {
-        if self.keys.end.is_empty() {
-            let key = keys.get(&self.keys.key);
-            let found = key.filter(|key| !self.count_only && self.admits(key));
-            return self.result(
-                revision,
-                key.is_some().into(),
-                found.map(|key| (&self.keys.key, key)).as_slice(),
-            );
-        }
-        // One key beyond the limit shows whether there are `more`.
-        let wanted = self.max_keys().saturating_add(1);
-        let count = keys.count(&self.keys);
-        // Only the last `tail` keys of the range can be returned: none for a count, the last
-        // `wanted` for a descending read that can stop at its limit, and otherwise all of them.
-        let tail = if self.count_only {
-            0
-        } else if self.descending && self.stops_early() {
-            wanted
-        } else {
-            count
-        };
-        let admitted = keys
-            .tail(&self.keys, tail)
-            .map(|(name, key)| (name, key))
-            .filter(|it| self.admits(it.1));
-        let is_sorted = self.sort_by == SortBy::Key && !self.descending;
-        let mut found: Vec<_> = admitted
-            .take(if is_sorted { wanted } else { count })
-            .collect();
-        if !is_sorted {
-            found.sort_by(|&a, &b| self.order(a, b));
-        }
-        self.result(revision, count, &found)
-    }
-
-    pub(super) fn cost(&self, keys: &Keys) -> usize {
-        if self.count_only || self.keys.end.is_empty() {
-            1
-        } else if self.stops_early() {
-            keys.count(&self.keys).min(self.max_keys())
-        } else {
-            keys.count(&self.keys)
-        }
-    }
-
-    /// The memory that [`evaluate`](Self::evaluate) frees before it returns, roughly.
-    pub(super) fn temporary_bytes(&self, keys: &Keys) -> usize {
-        self.cost(keys) * size_of::<(&Value, &Key)>()
-    }
-
-    pub(super) fn result_bytes(&self, keys: &Keys) -> usize {
-        self.cost(keys).min(self.max_keys()) * size_of::<KeyValue>()
-    }
-
-    pub(super) fn is_page(&self, keys: &Keys) -> bool {
-        self.limit > 0
-            && !self.keys.end.is_empty()
-            && self.sort_by == SortBy::Key
-            && !self.count_only
-            && keys.count(&self.keys) > self.max_keys()
-    }
-
-    fn result(&self, revision: V3Revision, count: usize, found: &[(&Value, &Key)]) -> OpResult {
-        let blank = self.keys_only.then(Value::default);
-        let kvs = found.iter().take(self.max_keys()).map(|&(name, key)| {
-            key.meta()
-                .to_kv(name.clone(), blank.as_ref().unwrap_or(&key.value).clone())
-        });
-        OpResult::Range {
-            revision,
-            kvs: kvs.collect(),
-            more: found.len() > self.max_keys(),
-            count: count as i64,
-        }
-    }
-
-    fn max_keys(&self) -> usize {
-        usize::try_from(self.limit)
-            .ok()
-            .filter(|&limit| limit > 0)
-            .unwrap_or(usize::MAX)
-    }
-
-    /// Whether the read can stop at its limit: it is in key order, and has no revision filter.
-    fn stops_early(&self) -> bool {
-        self.sort_by == SortBy::Key
-            && (self.min_mod_revision, self.max_mod_revision) == (0, 0)
-            && (self.min_create_revision, self.max_create_revision) == (0, 0)
-    }
-
-    /// Whether a key passes the revision filters, in which a maximum of 0 means none.
-    fn admits(&self, key: &Key) -> bool {
-        let is_within = |revision, min, max| revision >= min && (max == 0 || revision <= max);
-        let meta = key.meta();
-        is_within(
-            meta.mod_revision,
-            self.min_mod_revision,
-            self.max_mod_revision,
-        ) && is_within(
-            meta.create_revision,
-            self.min_create_revision,
-            self.max_create_revision,
-        )
-    }
-
-    fn order(&self, a: (&Value, &Key), b: (&Value, &Key)) -> Ordering {
-        let (a, b) = if self.descending { (b, a) } else { (a, b) };
-        match self.sort_by {
-            SortBy::Key => a.0.cmp(b.0),
-            SortBy::Version => a.1.meta().version.cmp(&b.1.meta().version),
-            SortBy::Create => a.1.meta().create_revision.cmp(&b.1.meta().create_revision),
-            SortBy::Mod => a.1.meta().mod_revision.cmp(&b.1.meta().mod_revision),
-            SortBy::Value => a.1.value.cmp(&b.1.value),
-        }
-    }
 }

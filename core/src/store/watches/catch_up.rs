@@ -6,12 +6,13 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::{Bound, Range};
 
+use super::held::Queued;
 use super::ranges::{RECORD_BYTES, cost, first_revision, position};
 use super::{Api, State, Target, Watches};
 use crate::ids::WatchId;
 use crate::protocol::EndReason;
 use crate::store::history::{EventLocation, Slice, changes, rows_from_index};
-use crate::store::{Record, SliceEvents, Store, WatchOutput};
+use crate::store::{Record, SliceEvents, Store};
 use crate::work;
 
 enum Selection {
@@ -114,7 +115,7 @@ impl Watches {
                 self.skip_to_events(watch, records, &selected)
             }
             (Selection::Records(selected), Api::V3) => {
-                self.skip_to_revisions(watch, records, &selected)
+                self.skip_to_revisions(store, watch, records, &selected)
             }
         };
         self.recompute_state(watch);
@@ -183,8 +184,8 @@ impl Watches {
             cursor.next = index.next();
             visited += 1;
             if cursor.filter.matches(&change) {
-                let (watches, event) = (alloc::vec![watch], change.event.to_v2());
-                self.ready.push_back(WatchOutput::Notify { watches, event });
+                let event = Queued::Event(alloc::vec![watch], change.event.clone());
+                self.ready.push_back(event);
                 self.scan_work.add(work::DELIVERY);
                 self.charge_credit(watch, change.event);
             }
@@ -231,14 +232,14 @@ impl Watches {
         }
         let (revision, records_max) = (first_revision(records), store.thresholds.matched_rows_max);
         if revision.len() <= records_max {
-            return self.match_revisions(watch, records, budget, records_max);
+            return self.match_revisions(store, watch, records, budget, records_max);
         }
         // A revision must be delivered as a whole, and filtering a large one here would take too
         // long. So it is sent unfiltered, and whoever reads the batch applies the watch's filter.
         cursor.next = position(revision[0].v3_revision()).next();
         let bytes = revision.len() * (RECORD_BYTES + slice.mean_row_bytes());
         let (shared, span) = self.share(slice, revision);
-        self.send_batch(watch, shared, span, bytes);
+        self.send_batch(store, watch, shared, span, bytes);
         1
     }
 
@@ -265,11 +266,12 @@ impl Watches {
 
     fn skip_to_revisions(
         &mut self,
+        store: &Store,
         watch: WatchId,
         records: &[Record],
         selected: &[Record],
     ) -> usize {
-        let visited = self.match_revisions(watch, selected, usize::MAX, usize::MAX);
+        let visited = self.match_revisions(store, watch, selected, usize::MAX, usize::MAX);
         // If the credit sufficed for all selected records, the rest of `records` has nothing to
         // send.
         if visited == selected.len()
@@ -286,6 +288,7 @@ impl Watches {
     /// visited.
     fn match_revisions(
         &mut self,
+        store: &Store,
         watch: WatchId,
         records: &[Record],
         budget: usize,
@@ -310,7 +313,7 @@ impl Watches {
         }
         if !matched.is_empty() {
             let span = 0..matched.len();
-            self.send_batch(watch, matched.into(), span, bytes);
+            self.send_batch(store, watch, matched.into(), span, bytes);
         }
         visited
     }

@@ -9,11 +9,12 @@
 use alloc::vec::{IntoIter, Vec};
 use core::ops::Bound;
 
+use super::held::Queued;
 use super::ranges::{cost, first_revision, position};
 use super::{Api, Listeners, State, Watches};
 use crate::ids::WatchId;
 use crate::store::history::{Change, EventLocation, changes};
-use crate::store::{Path, Record, SliceEvents, Store, WatchOutput};
+use crate::store::{Path, Record, SliceEvents, Store};
 use crate::work::{self, Meter};
 
 const DEMOTED_PER_LOOKUP: usize = 8;
@@ -136,7 +137,7 @@ impl Watches {
         let begun = fan_out.offer.take();
         let rest = match begun.unwrap_or_else(|| self.plan(store, item, later)) {
             Offer::Direct(mut watches) => {
-                self.deliver(item, &mut watches);
+                self.deliver(store, item, &mut watches);
                 (watches.len() > 0).then_some(Offer::Direct(watches))
             }
             Offer::Demote { mut record } => {
@@ -202,7 +203,7 @@ impl Watches {
         found.extend(watches.take(limit));
     }
 
-    fn deliver(&mut self, item: Item<'_>, watches: &mut IntoIter<WatchId>) {
+    fn deliver(&mut self, store: &Store, item: Item<'_>, watches: &mut IntoIter<WatchId>) {
         let mut notified = Vec::new();
         // One copy of a revision's records and their size in bytes, made for the first v3
         // recipient.
@@ -232,7 +233,7 @@ impl Watches {
                             let bytes: usize = records.iter().map(cost).sum();
                             (SliceEvents::from(records), bytes)
                         });
-                        self.send_batch(watch, records.clone(), 0..records.len(), *bytes);
+                        self.send_batch(store, watch, records.clone(), 0..records.len(), *bytes);
                     }
                 }
             }
@@ -240,10 +241,8 @@ impl Watches {
         if let Item::Event(change) = item
             && !notified.is_empty()
         {
-            self.ready.push_back(WatchOutput::Notify {
-                watches: notified,
-                event: change.event.to_v2(),
-            });
+            self.ready
+                .push_back(Queued::Event(notified, change.event.clone()));
         }
     }
 

@@ -227,6 +227,7 @@ impl Watches {
 
     pub(super) fn send_batch(
         &mut self,
+        store: &Store,
         watch: WatchId,
         records: SliceEvents,
         span: Range<usize>,
@@ -237,7 +238,13 @@ impl Watches {
         cursor.credit -= i64::from(credit);
         if let Target::Range { stream, filter } = &cursor.filter {
             let is_live = cursor.state == State::Live && cursor.credit > 0;
+            // Only its reader has the time to look through a large batch.
+            let is_cold = |it: &Record| it.needed(cursor.needs_previous).next().is_some();
+            let may_be_cold = span.len() > store.thresholds.matched_rows_max
+                || records[span.clone()].iter().any(is_cold);
             let batch = Batch {
+                needs_previous: cursor.needs_previous,
+                source: may_be_cold.then(|| store.source().clone()),
                 shared: records,
                 span,
                 later: Vec::new(),

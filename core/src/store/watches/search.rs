@@ -10,12 +10,12 @@
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::ranges::{cost, position};
+use super::ranges::{RECORD_BYTES, position};
 use super::{Api, State, Watches};
 use crate::ids::{V2Index, WatchId};
-use crate::store::cold::{Coverage, Loaded, outermost};
-use crate::store::v3::KeyRange;
-use crate::store::{HistoryLost, SliceEvents, SliceId, Store};
+use crate::store::cold::{Coverage, Loaded, SLOT_BYTES, outermost};
+use crate::store::v3::{KeyRange, load_records};
+use crate::store::{HistoryLost, SliceEvents, SliceId, Store, ValueSource};
 
 /// A pass ends for a watch after this many slices with its keys. A few watches stop sooner, since
 /// a further pass costs them little, and their clients may want only the next event.
@@ -30,6 +30,8 @@ pub struct HistoryRequest {
     searches: Vec<Search>,
     /// Consecutive slices, each with the first position after it, by [`Api`].
     slices: Vec<(SliceId, [V2Index; 2])>,
+    source: ValueSource,
+    loaded_bytes_max: u64,
 }
 
 /// The result of a [`HistoryRequest`].
@@ -101,26 +103,54 @@ impl HistoryRequest {
 
     /// Serves the request, which takes long enough to need another thread.
     ///
-    /// `read` gets the keys that need their values, and those that need their previous values too,
-    /// both ordered as [`Watches::watched_keys`] does. It returns all events of the slice, or none
-    /// if that changes none of the keys. `visit_keys` returns false if it could not finish.
+    /// `read` gets the keys of the watches, ordered as [`Watches::watched_keys`] does. It returns
+    /// all events of the slice, or none if that changes none of the keys. `visit_keys` returns
+    /// false if it could not finish.
     pub fn serve(
         mut self,
-        read: impl FnOnce(&[KeyRange], &[KeyRange]) -> Result<SliceEvents, HistoryLost>,
+        read: impl FnOnce(&[KeyRange]) -> Result<SliceEvents, HistoryLost>,
         visit_keys: &mut dyn FnMut(SliceId, &mut KeyVisitor<'_>) -> bool,
     ) -> HistoryResponse {
         self.search(visit_keys);
         let with_previous = self.readers.iter().filter(|(_, needs)| *needs);
         let coverage = Coverage {
             previous: outermost(with_previous.map(|(keys, _)| keys.clone()).collect()),
-            keys: outermost(self.readers.into_iter().map(|(keys, _)| keys).collect()),
+            keys: outermost(self.readers.iter().map(|(keys, _)| keys.clone()).collect()),
         };
-        let events = read(&coverage.keys, &coverage.previous).ok();
+        let events = read(&coverage.keys).ok();
+        let events = events.and_then(|events| self.with_values(events, &coverage));
         HistoryResponse {
             slice: self.slice,
             loaded: events.map(|events| loaded(events, Some(coverage))),
             searches: self.searches,
         }
+    }
+
+    /// Reads the covered values once for all watches. A large delete may have more than fit in
+    /// memory, and each watch then reads the rest as it needs them.
+    fn with_values(&self, events: SliceEvents, coverage: &Coverage) -> Option<SliceEvents> {
+        let has = |ranges: &[KeyRange], key: &[u8]| {
+            let begun = &ranges[..ranges.partition_point(|it| *it.key <= *key)];
+            begun.last().is_some_and(|it| it.contains(key))
+        };
+        if events.iter().all(|it| it.cold_values() == [None; 2]) {
+            return Some(events);
+        }
+        let (mut records, mut bytes) = (events.to_vec(), 0);
+        let watched = records
+            .iter_mut()
+            .filter(|it| has(&coverage.keys, it.path()));
+        let watched = watched.map(|record| {
+            let needs_previous = has(&coverage.previous, record.path());
+            (record, needs_previous)
+        });
+        let fitting = watched.take_while(|(record, needs_previous)| {
+            let needed = record.needed(*needs_previous);
+            bytes += needed.map(|it| u64::from(it.length)).sum::<u64>();
+            bytes <= self.loaded_bytes_max
+        });
+        load_records(fitting, &self.source).ok()?;
+        Some(records.into())
     }
 
     fn search(&mut self, visit_keys: &mut dyn FnMut(SliceId, &mut KeyVisitor<'_>) -> bool) {
@@ -175,7 +205,10 @@ fn wider_searches(searches: &[Search]) -> Vec<Option<usize>> {
 
 pub(super) fn loaded(events: SliceEvents, coverage: Option<Coverage>) -> Loaded {
     Loaded {
-        bytes: events.iter().map(cost).sum(),
+        bytes: events
+            .iter()
+            .map(|it| RECORD_BYTES + it.resident_bytes())
+            .sum(),
         events,
         coverage,
     }
@@ -245,6 +278,8 @@ impl Watches {
             readers,
             searches,
             slices: slices.collect(),
+            source: store.source().clone(),
+            loaded_bytes_max: store.thresholds.loaded_bytes_max.min(SLOT_BYTES as u64),
         }
     }
 

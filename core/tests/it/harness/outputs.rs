@@ -2,7 +2,7 @@
 
 use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{Forwarded, Message, MessageBody};
-use quorate_core::replica::{Output, Reply};
+use quorate_core::replica::{Output, Reply, ValueRequest};
 use quorate_core::store::v3::WatchUpdate;
 use quorate_core::{
     EndReason, Index, LogId, NodeId, PeerFault, RequestError, RequestId, V2Index, WatchId, Write,
@@ -24,6 +24,7 @@ pub(crate) struct Outputs {
     pub(crate) v2_events: Vec<(WatchId, V2Index)>,
     pub(crate) ended_watches: Vec<EndedWatch>,
     pub(crate) v3_updates: Vec<WatchUpdate>,
+    pub(crate) value_requests: Vec<ValueRequest>,
     pub(crate) freed_views: usize,
     pub(crate) faults: Vec<PeerFault>,
 }
@@ -80,6 +81,7 @@ impl Outputs {
                 });
             }
             Output::WatchUpdate(notification) => self.v3_updates.push(notification.update),
+            Output::ReadValues(request) => self.value_requests.push(request),
             Output::FreeViews(views) => self.freed_views += views.len(),
             Output::Fault { fault, .. } => self.faults.push(fault),
             Output::ReadHistory { slice } => {

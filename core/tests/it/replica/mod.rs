@@ -3,6 +3,7 @@
 mod auth_revision;
 mod availability;
 mod checkpoints;
+mod cold_values;
 mod elections;
 mod expiry;
 mod follower_commit;

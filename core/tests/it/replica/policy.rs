@@ -140,7 +140,7 @@ fn a_listing_is_unaffected_by_later_writes() {
         panic!("expected a directory listing");
     };
     member.write(delete_tree("/d")).unwrap();
-    let paths: Vec<_> = listing.map(|node| node.path.to_string()).collect();
+    let paths: Vec<_> = listing.map(|node| node.unwrap().path.to_string()).collect();
     assert_eq!(paths, ["/d/`", "/d/a", "/d/a!"]);
 }
 
@@ -306,11 +306,8 @@ fn only_a_new_cluster_reserves_the_first_indexes() {
         let write = member.propose(set("/a"));
         member.settle();
         assert_eq!(member.changed_index(write), V2Index(expected_index));
-        assert_eq!(
-            member.store().snapshot().nodes().count(),
-            2,
-            "only / and /a exist"
-        );
+        let usage = member.store().usage(b"/");
+        assert_eq!(usage.keys, 1, "only /a exists");
     }
 }
 
@@ -350,7 +347,7 @@ fn fill_memory(member: &mut Member, value_bytes: usize) -> u64 {
 #[test]
 fn small_keys_are_refused_when_they_fill_the_memory_and_large_ones_at_the_quota() {
     let mut member = Member::single(Config::default());
-    assert!(fill_memory(&mut member, 1024) > 198_000);
+    assert!(fill_memory(&mut member, 2048) > 197_000);
     assert_eq!(member.replica.quota_bytes(), Some(200_000));
     member.write(delete_tree("/keys")).unwrap();
 

@@ -113,6 +113,7 @@ fn check_v2_watch(db: &TestStore) {
     assert_eq!(
         mirror,
         listing
+            .map(Result::unwrap)
             .filter_map(|child| Some((child.path, child.node.value?)))
             .collect()
     );
@@ -193,10 +194,10 @@ fn reads_watches_checkpoints_and_backups_agree_however_the_work_is_divided() {
 /// Restores a backup of `db`, and checks its keys and its raised revision.
 fn check_restore(db: &mut TestStore) {
     let (index, revision) = (db.store.revision().0, db.store.v3_revision());
-    let records = Vec::from_iter(db.store.snapshot().into_backup());
+    let records = Vec::from_iter(db.store.snapshot().into_backup().map(Result::unwrap));
     let mut restored = TestStore::from_store(backup::load(index, records.clone()).unwrap());
     assert_eq!(
-        Vec::from_iter(restored.store.snapshot().into_backup()),
+        Vec::from_iter(restored.store.snapshot().into_backup().map(Result::unwrap)),
         records
     );
     // Raising the index a second time changes nothing.

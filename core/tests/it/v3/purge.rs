@@ -5,7 +5,6 @@
 use quorate_core::codec::encode_frame;
 use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::raft::Payload;
-use quorate_core::store::Record;
 use quorate_core::store::v3::{Error, KeyRange, Request};
 use quorate_core::store::{DecodedRow, Loader, Refusal, RowKey, Store};
 use quorate_core::{Index, WatchId};
@@ -59,7 +58,7 @@ impl TestStore {
             .store
             .slices()
             .flat_map(|slice| &*self.tables.slices[&slice.id]);
-        let events = events.map(Record::encode);
+        let events = events.map(|it| it.split().join(self.store.source()).unwrap());
         let mut rows = self.tables.rows.values().cloned().chain(events);
         rows.any(|row| {
             row.windows(text.len())
@@ -224,7 +223,13 @@ fn a_member_with_lost_events_purges_like_the_others() {
         for it in [&mut intact, &mut db] {
             it.configure(|settings| settings.slice_bytes = 1);
         }
-        let image = Vec::from_iter(db.store.clone().encode_redacted().unwrap());
+        let image = Vec::from_iter(
+            db.store
+                .clone()
+                .encode_redacted()
+                .unwrap()
+                .map(Result::unwrap),
+        );
         Store::load(image).unwrap();
         db.restart_without(b"LOST");
         check(&db, &intact, is_comparable);

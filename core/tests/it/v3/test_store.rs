@@ -11,8 +11,8 @@ use quorate_core::store::v3::{
     WatchUpdate,
 };
 use quorate_core::store::{
-    Command, Event, Filter, HistoryLost, Operation, Outline, Path, Settings, SliceId, SliceReader,
-    Store, Value, WatchOutput, Watches,
+    Command, Event, Filter, HistoryLost, Operation, Path, Settings, SliceEvents, SliceId,
+    SliceReader, Store, WatchOutput, Watches,
 };
 use quorate_core::{ClusterTime, WatchId};
 use quorate_core_testing::Checkpoint;
@@ -56,16 +56,9 @@ impl SliceReader for IndexedSlices<'_> {
         events.any(|event| keys.contains(event.path()) && is_wanted(event.path()))
     }
 
-    fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
+    fn events(&mut self, slice: SliceId) -> Result<SliceEvents, HistoryLost> {
         self.1 += 1;
-        Ok(Outline::new(
-            self.0.tables.slices[&slice].clone(),
-            Vec::new(),
-        ))
-    }
-
-    fn resolve(&mut self, _: &mut [&mut Value]) -> Result<(), HistoryLost> {
-        unreachable!("the outlines have all values")
+        Ok(self.0.tables.slices[&slice].clone())
     }
 }
 

@@ -116,7 +116,7 @@ fn read(path: &Path, lock: File, scratch: &Path) -> Result<LocalState, Box<dyn E
         )
         .into());
     };
-    state.is_truncated = !tail.is_ok_and(|tail| tail.held.is_none());
+    state.is_truncated |= !tail.is_ok_and(|tail| tail.held.is_none());
     state.log_error = log_error;
     Ok(state)
 }
@@ -182,7 +182,7 @@ fn load_copy(tables: &Path, copy: &Path, transfer: Transfer) -> Result<Store, St
     let values = Values::open_read_only(&disk, tables).map_err(|error| error.to_string())?;
     let opened = Tables::open_paused(&disk, copy).map_err(|error| error.what);
     opened
-        .and_then(|tables| load_lossy(&tables, &values))
+        .and_then(|tables| load_lossy(&tables, &values.into()))
         .map_err(|description| format!("{original}: {description}"))
 }
 

@@ -15,6 +15,7 @@ use std::error::Error;
 use std::fs;
 use std::path::Path;
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::start::Permit;
 use quorate_core::store::backup::{EncodedRow, INDEX_MAX, RESTORED_AT, Record, RowBuilder};
 use quorate_core::wal::WalLimits;
@@ -47,6 +48,9 @@ pub struct RestoreOptions {
     pub token: Option<String>,
     /// This member's name, and the peer URLs of all initial members by name.
     pub cluster: Option<(String, BTreeMap<String, Vec<String>>)>,
+    /// The highest cluster format to restore in, if not the default one.
+    #[serde(skip)]
+    pub format_max: Option<ClusterFormat>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -160,7 +164,10 @@ impl DataDir {
         let mut store = load(&tables).map_err(|what| Damage::new(&path, None, what))?;
         store.advance_restored(index);
         tables
-            .ingest(None, store.take_changes().encode())
+            .ingest(
+                tables.writer_for(store.cluster_format()),
+                store.take_changes().split(),
+            )
             .map_err(|error| failed(error.what))?;
         self.store(VERSION, &directory_format(store.cluster_format()))?;
         info!(backup = checksum, index, "starting from a restored backup");
@@ -185,21 +192,24 @@ impl DataDir {
         wal.reset(RESTORED_AT)
             .map_err(|error| wal_error(self.wal().path(), error))?;
 
+        let format_max = options.format_max.unwrap_or(ClusterFormat::DEFAULT);
         // Ingestion takes an infallible iterator, so the first error ends it and goes to `outcome`.
-        let (mut builder, mut outcome) = (RowBuilder::new(options.index), Ok(()));
+        let (mut builder, mut outcome) = (RowBuilder::new(options.index, format_max), Ok(()));
+        let mut records = records.peekable();
+        let has_v3 = matches!(records.peek(), Some(Ok(Record::Revision(_))));
+        let writer = tables.writer_for(format_max).filter(|_| has_v3);
         let rows = records.map(|record| builder.add(record?).map_err(|error| error.to_string()));
         let rows = rows.map_while(|row| row.map_err(|error| outcome = Err(error)).ok());
-        let put = |(key, row)| (key, Some(row));
         let failed = |what| format!("cannot write {}: {what}", self.tables(1).display());
         tables
-            .ingest(None, rows.flatten().map(put))
+            .ingest(writer, rows.flatten().map(|(key, row)| (key, Some(row))))
             .map_err(|error| failed(error.what))?;
         outcome?;
         // Add the rows that are known only after all records.
         let rows = builder.finish();
         let head = rows[0].clone();
         tables
-            .ingest(None, rows.into_iter().map(put))
+            .ingest(None, rows.into_iter().map(|(key, row)| (key, Some(row))))
             .map_err(|error| failed(error.what))?;
         // Loading the store verifies it.
         load(&tables).map_err(failed)?;

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle};
 
 use quorate_core::space::{Collection, ValueFile};
-use quorate_core::store::SliceId;
+use quorate_core::store::{OlderViews, SliceId};
 
 use crate::history::SliceFiles;
 use crate::snapshot::source::Pins;
@@ -33,6 +33,8 @@ pub(crate) struct Plan {
     /// The first v2 index in the slices on this disk. The values from there on are *young*.
     pub(crate) history_start: u64,
     pub(crate) pins: Pins,
+    /// The views in memory for which deleted files stay readable.
+    pub(crate) older_views: OlderViews,
     /// After copying about this much, the collection deletes the originals before it copies more.
     pub(crate) batch_bytes: u64,
     /// Whether the tables have events whose values were lost before this member started.
@@ -154,6 +156,7 @@ struct Job {
     collection: Collection,
     batch_bytes: u64,
     history_start: u64,
+    older_views: OlderViews,
     /// The files that may be removed, until some are selected.
     files: Vec<u32>,
     /// `Some` while a requested repair is unfinished.
@@ -181,6 +184,7 @@ impl Job {
             collection: plan.collection,
             batch_bytes: plan.batch_bytes,
             history_start: plan.history_start,
+            older_views: plan.older_views.clone(),
             files: values.begin_collection(),
             corruption,
             marker: Some(Marker::new(plan, tables.view(), repair)),
@@ -312,7 +316,10 @@ impl Job {
             let (was_corrupt, collected) = (self.is_repaired(file.number), &mut self.collected);
             let marks = self.marks.remove(&file.number).unwrap_or_default();
             let copied = Vec::from_iter(marks.into_iter().map(|(.., reference)| reference));
-            if self.values.remove(file.number, &copied)? {
+            if self
+                .values
+                .remove(file.number, &copied, &self.older_views)?
+            {
                 collected.repaired_files += u64::from(was_corrupt);
                 collected.deleted_bytes += file.bytes;
                 collected.garbage_bytes -= file.bytes.saturating_sub(file.live_bytes);
@@ -366,6 +373,9 @@ impl Drop for Job {
         // The repair did not finish, so request another. Corrupt files are still on record.
         if self.corruption.iter().any(|it| it.is_history_suspect) {
             self.values.suspect_history();
+        }
+        if self.corruption.iter().any(|it| it.are_rows_suspect) {
+            self.values.suspect_rows();
         }
         self.values.end_collection();
     }

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate_core::snapshot::Framer;
+use quorate_core::store::Record;
 use quorate_core::store::v3::KeyRange;
 use quorate_core::store::{Operation, RowKind, Settings, SliceReader, Store};
 use quorate_core::wal;
@@ -99,10 +100,15 @@ impl Member {
         }
         if let Some(writer) = &mut writer {
             for event in &changes.history {
-                writer.add_value_of(&event.node);
+                event
+                    .event()
+                    .node
+                    .value
+                    .iter()
+                    .for_each(|it| writer.add_stored(it));
             }
         }
-        (self.tables.ingest(writer, changes.encode())).expect("ingested");
+        (self.tables.ingest(writer, changes.split())).expect("ingested");
         history::remove_others(&mut self.history(), &changes.slices);
         self.store.checkpointed(changes.applied, 0);
     }
@@ -121,6 +127,7 @@ impl Member {
             history: Arc::new(self.files()),
             history_start: (self.store.slices().next()).map_or(u64::MAX, |it| it.id.revision.0),
             pins: self.pins.clone(),
+            older_views: Default::default(),
             batch_bytes: 10_000,
             has_lost_events: false,
         }
@@ -170,7 +177,11 @@ impl Member {
         for slice in store.slices() {
             let marker = history::lost_marker(&wal::slice::file_name(slice.id));
             if !files.directory.path().join(marker).exists() {
-                assert!(slice.describes(&history::read(&files, slice.id)?));
+                let source = self.tables.source();
+                let load = |it: &Record| it.load(&source).map(Record::from).map_err(|it| it.0);
+                let events: Result<Vec<_>, _> =
+                    history::read(&files, slice.id)?.iter().map(load).collect();
+                assert!(slice.describes(&events?));
             }
         }
         Ok(())
@@ -203,7 +214,8 @@ fn the_index_grows_with_the_files_and_a_start_reads_only_their_newest_lists() {
         }
     }
     assert_eq!(member.tables.values().index_len(), 20);
-    let values = Values::open_read_only(&Os::disk(), &member.path("tables")).expect("opens");
+    let values = Values::open_read_only(&Os::disk(), &member.path("tables"));
+    let values = Arc::new(values.expect("opens"));
     load_lossy(&member.tables, &values).expect("loads");
     assert!(values.index_len() <= 2);
     assert_eq!(member.check(), Ok(()));
@@ -265,7 +277,7 @@ fn a_value_that_is_referenced_again_during_a_collection_stays() {
     let changes = member.store.take_changes();
     let values = Arc::clone(member.tables.values());
     let mut writer = Writer::new(&values);
-    for (key, row) in changes.encode() {
+    for (key, row) in changes.split() {
         if let (Some(kind), Some(row)) = (RowKind::of(&key), row) {
             writer.pack(kind, row);
         }
@@ -275,7 +287,11 @@ fn a_value_that_is_referenced_again_during_a_collection_stays() {
 
     assert_eq!(values.begin_collection().len(), 1);
     member.checkpoint();
-    assert!(!values.remove(0, &[]).expect("readable"));
+    assert!(
+        !values
+            .remove(0, &[], &Default::default())
+            .expect("readable")
+    );
     assert_eq!(member.check(), Ok(()));
 }
 
@@ -531,17 +547,18 @@ fn a_search_reads_a_few_pages_of_each_index_and_watches_only_their_values() {
         "{index}"
     );
 
-    let mut watched = Vec::from_iter((1000..1050).map(|it| key(it * 2 + 1)));
-    assert_eq!(
-        history::read_for(&files, ids[1], &watched, &watched),
-        Ok([].into())
+    let watched = Vec::from_iter((1000..1050).map(|it| key(it * 2 + 1)));
+    assert!(
+        !watched
+            .iter()
+            .any(|it| files.reader(&|| true).may_change(ids[1], it))
     );
     assert_eq!(member.take_reads()[..2], [0, 0]);
-    watched.push(key(2500));
-    let events = history::read_for(&files, ids[1], &watched, &watched).expect("readable");
-    let changed = events.iter().filter(|it| watched[50].contains(&it.path));
-    let sizes = Vec::from_iter(changed.map(|it| it.payload_bytes() as u64));
+    let events = history::read(&files, ids[1]).expect("readable");
+    let changed = Vec::from_iter(events.iter().filter(|it| key(2500).contains(it.path())));
+    let sizes = Vec::from_iter(changed.iter().map(|it| it.payload_bytes() as u64));
     assert_eq!(sizes, [5 + 2 * VALUE_BYTES]);
+    changed[0].load(&member.tables.source()).expect("readable");
     assert!(member.take_reads()[0] < 4 * VALUE_BYTES);
 }
 
@@ -553,7 +570,7 @@ fn an_index_agrees_with_its_slice_whatever_happens_to_its_file() {
     let (id, path) = (ids[1], path_of(ids[1]));
     let (intact, other) = (fs::read(&path).expect("written"), path_of(ids[0]));
     let events = history::read(&member.files(), id).expect("readable");
-    let keys = BTreeSet::from_iter(events.iter().map(|it| it.path.to_vec()));
+    let keys = BTreeSet::from_iter(events.iter().map(|it| it.path().to_vec()));
     let check = |what: &str| {
         let files = member.files();
         let mut reader = files.reader(&|| true);

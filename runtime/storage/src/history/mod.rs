@@ -13,11 +13,12 @@ mod file;
 pub(crate) mod index;
 mod key_scan;
 mod reader;
+mod sum;
 mod unpack;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
@@ -27,12 +28,11 @@ pub(crate) use file::{OpenSlice, add_references, visit_records};
 pub use key_scan::KeyScan;
 use quorate_core::replica::MemoryPlan;
 use quorate_core::store::{
-    ClosedSlice, NodeState, Outline, Record, RowKind, SliceId, SliceInfo, SliceSum,
+    ClosedSlice, Record, RowKind, SliceEvents, SliceId, SliceInfo, Stored, ValueSource,
 };
 use quorate_core::wal::{FileError, Files, WalError, slice};
-#[cfg(test)]
-pub(crate) use reader::read_for;
 pub use reader::{read, serve};
+pub(crate) use sum::Summer;
 use tracing::{error, warn};
 pub(crate) use unpack::adopt;
 
@@ -47,7 +47,7 @@ use crate::values::{ValueRef, Values, Writer};
 /// limit, since opening it has a cost too.
 const SURVEYED_BYTES_MIN: u64 = 128 << 10;
 
-/// The cached pages of indexes may take the memory of the cached outlines, divided by this.
+/// The cached pages of indexes may take the memory of the cached events, divided by this.
 const INDEX_CACHE_DIVISOR: usize = 8;
 
 /// The slices of a running member, for reading on any thread.
@@ -65,7 +65,10 @@ pub struct SliceFiles {
     /// The size that the caches get when they next age.
     cache_bytes: AtomicUsize,
     index_pages: Cache<Arc<[u8]>>,
-    outlines: Cache<Outline>,
+    events: Cache<SliceEvents>,
+    /// The number of snapshots installed. A slice may then refer to other value files, so it is
+    /// cached under this number.
+    snapshots: AtomicU64,
 }
 
 impl SliceFiles {
@@ -81,20 +84,20 @@ impl SliceFiles {
             to_scrub: Mutex::default(),
             cache_bytes: AtomicUsize::new(bytes_max),
             index_pages: Cache::new(bytes_max / INDEX_CACHE_DIVISOR),
-            outlines: Cache::new(bytes_max),
+            events: Cache::new(bytes_max),
+            snapshots: AtomicU64::new(0),
         }
     }
 
     pub(crate) fn check_invariants(&self) {
         self.index_pages.check_invariants(|page| page.len());
-        self.outlines.check_invariants(|outline| {
-            let omitted = outline.omitted.len();
-            assert!(
-                omitted == 0 || omitted == outline.rows.len(),
-                "locators are misplaced"
-            );
-            outline.rows.iter().map(Record::payload_bytes).sum()
-        });
+        (self.events).check_invariants(|events| events.iter().map(Record::resident_bytes).sum());
+    }
+
+    /// Switches to the value files of a snapshot whose slices are in place.
+    pub(crate) fn switch_to(&self, values: Arc<Values>) {
+        self.snapshots.fetch_add(1, Ordering::SeqCst);
+        self.values.swap(values).release_retired(true);
     }
 
     pub(crate) fn request_scrub(&self, id: SliceId) {
@@ -115,14 +118,14 @@ impl SliceFiles {
     pub(crate) fn age_caches(&self) {
         let bytes_max = self.cache_bytes.load(Ordering::Relaxed);
         self.index_pages.resize(bytes_max / INDEX_CACHE_DIVISOR);
-        self.outlines.resize(bytes_max);
+        self.events.resize(bytes_max);
         self.index_pages.age();
-        self.outlines.age();
+        self.events.age();
     }
 
     pub(crate) fn trim_caches(&self, kept: &[Arc<SliceInfo>]) {
         self.index_pages.trim(kept.first().map(|it| it.id));
-        self.outlines.trim(kept.first().map(|it| it.id));
+        self.events.trim(kept.first().map(|it| it.id));
     }
 
     /// Like [`remove_others`], but fails unless those slices and their indexes are durably gone.
@@ -136,18 +139,19 @@ impl SliceFiles {
         files.sync_dir().map_err(|e| file_error("", e))
     }
 
-    /// Reads a slice from `history/` or else from `incoming/`, where a received snapshot's slices
-    /// wait: the replica uses the snapshot while they are still being moved. It then tries
-    /// `history/` again, in case the slice moved between the first two tries.
+    /// Reads a slice. The replica uses a snapshot while its slices are still being moved from
+    /// `incoming/`, and the file that each replaces may refer to values that the snapshot lacks.
     fn read_from<T>(
         &self,
         read: impl Fn(&Directory) -> Result<T, WalError>,
     ) -> Result<T, WalError> {
-        let received = || {
+        if self.values.load().is_replaced() {
             let path = self.directory.path().with_file_name(INCOMING);
-            read(&Directory::new(path, self.directory.disk().clone()))
-        };
-        (read(&self.directory).or_else(|_| received())).or_else(|_| read(&self.directory))
+            if let Ok(found) = read(&Directory::new(path, self.directory.disk().clone())) {
+                return Ok(found);
+            }
+        }
+        read(&self.directory)
     }
 }
 
@@ -179,14 +183,14 @@ pub(crate) fn write_observed(
     let mut writer = writer.filter(|_| header.is_some());
     let (header_records, mut bytes) = (usize::from(header.is_some()), 0);
     let (mut index, mut hash) = (index::Builder::new(files, closed.info.id), None);
+    let source = ValueSource::default();
     let records = (0..header_records + closed.events.len()).map(|position| {
         let record = header.take().unwrap_or_else(|| {
             let event = &closed.events[position - header_records];
             on_event(event);
-            let row = event.encode();
             match &mut writer {
-                Some(writer) => writer.pack(RowKind::Event, row),
-                None => row,
+                Some(writer) => writer.pack(RowKind::Event, event.split()),
+                None => (event.split().join(&source)).expect("a slice with a cold value is packed"),
             }
         });
         bytes += record.len() as u64;
@@ -204,14 +208,16 @@ pub(crate) fn write_observed(
 
 /// The first record of `closed` as a packed slice, unless it has no large value.
 fn packed_header(closed: &ClosedSlice, value_bytes_min: usize) -> Option<Vec<u8>> {
-    let is_large =
-        |node: &NodeState| node.value.as_ref().map(|it| it.len()) >= Some(value_bytes_min);
-    let candidates = closed.events.iter();
-    let candidates = candidates.filter(|it| it.payload_bytes() >= value_bytes_min);
-    (candidates.map(Record::event))
-        .find(|it| it.previous.iter().chain([&it.node]).any(is_large))?;
+    let is_large = |value: &Stored| value.reference().is_some() || value.len() >= value_bytes_min;
+    let may_be_large = |record: &&Record| {
+        record.shared().is_some()
+            || record.payload_bytes() >= value_bytes_min
+            || record.previous_reference().is_some()
+    };
+    let mut candidates = closed.events.iter().filter(may_be_large).map(Record::event);
+    candidates.find(|it| it.values().into_iter().flatten().any(is_large))?;
     let header = PackedHeader {
-        file_bytes: slice::file_bytes(closed.events.iter().map(Record::encoded_bytes)),
+        file_bytes: slice::file_bytes(closed.events.iter().map(|it| it.split().joined_bytes())),
         info: (*closed.info).clone(),
     };
     Some(header.encode())
@@ -267,7 +273,7 @@ enum Surveyed {
     /// background scrubber.
     Unread,
     /// The sum over an unpacked slice's events.
-    Unpacked(SliceSum),
+    Unpacked(Summer),
     /// The description in a packed slice's header, and the values that it refers to.
     Packed(SliceInfo, Vec<ValueRef>),
 }
@@ -279,14 +285,18 @@ impl Surveyed {
             Self::Unread => {
                 found = match PackedHeader::parse(record) {
                     Some(header) => Self::Packed(header.info, Vec::new()),
-                    None => Self::Unpacked(SliceSum::of([record])),
+                    None => {
+                        let mut sum = Summer::default();
+                        sum.add(record);
+                        Self::Unpacked(sum)
+                    }
                 }
             }
             Self::Unpacked(sum) => sum.add(record),
             Self::Packed(_, references) => add_references(references, record),
         })?;
         Ok(match found {
-            Self::Unread => Self::Unpacked(SliceSum::default()),
+            Self::Unread => Self::Unpacked(Summer::default()),
             Self::Unpacked(_) | Self::Packed(..) => found,
         })
     }
@@ -295,7 +305,7 @@ impl Surveyed {
     fn matches(&self, info: &SliceInfo, values: &Values) -> bool {
         match self {
             Self::Unread => true,
-            Self::Unpacked(sum) => info.adds_up_to(sum),
+            Self::Unpacked(sum) => sum.finish().is_some_and(|sum| info.adds_up_to(&sum)),
             Self::Packed(found, references) => {
                 found == info
                     && !references

@@ -4,12 +4,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use quorate_core::store::{SliceId, SliceSum};
+use quorate_core::store::{SliceId, SliceSum, Value};
 use quorate_core::wal::{FileError, WalError, slice};
 use tracing::warn;
 
-use super::SliceFiles;
-use super::file::{HEADER_MARKER, OpenSlice, visit_records};
+use super::file::{OpenSlice, visit_records};
+use super::{SliceFiles, Summer};
 use crate::files::Directory;
 use crate::values::packed::Packed;
 use crate::values::{Reader, Values, Writer};
@@ -45,7 +45,8 @@ impl OpenSlice {
         Ok(slice::encode(id, events).take_while(move |_| is_intact.get()))
     }
 
-    /// The records, for [`slice::encode`]. One that cannot be read is empty, and clears `is_intact`.
+    /// The records, for [`slice::encode`]. One that cannot be read is empty, and clears
+    /// `is_intact`.
     fn owned_records(
         &self,
         is_intact: &Rc<Cell<bool>>,
@@ -76,31 +77,23 @@ pub(crate) fn adopt(
     let Ok(slice) = OpenSlice::new(&files.directory, id) else {
         return Ok(None);
     };
-    let mut sum = SliceSum::default();
+    let mut sum = Summer::default();
     if !slice.is_packed {
         let read = visit_records(&files.directory, id, |record| sum.add(record));
-        return Ok(read.ok().map(|_| sum));
+        return Ok(read.ok().and(sum.finish()));
     }
     let (values, is_intact) = (files.values.load_full(), Rc::new(Cell::new(true)));
     let Ok(records) = slice.owned_records(&is_intact) else {
         return Ok(None);
     };
-    let (mut reader, mut row) = (Reader::new(&values), Vec::new());
-    // The sum is over the unpacked events, as the sender has computed it.
-    let records = records.inspect(|record| match Packed::parse(record) {
-        None if record.starts_with(&HEADER_MARKER) => {}
-        None => sum.add(record),
-        Some(packed) => {
-            let unpacked = packed.unpack(&mut row, |reference, row| {
-                let value = reader.read(reference)?;
-                writer.add(*reference, value);
-                row.extend_from_slice(value);
-                Ok(())
-            });
-            is_intact.set(is_intact.get() && unpacked.is_ok());
-            sum.add(&row);
-        }
+    let mut reader = Reader::new(&values);
+    let records = records.inspect(|record| {
+        sum.add_loading(record, |reference| {
+            let value = reader.read(reference)?;
+            writer.add(*reference, value);
+            Ok(Value::new(value))
+        });
     });
     to.replace(&slice::file_name(id), slice::encode(id, records))?;
-    Ok(is_intact.get().then_some(sum))
+    Ok(sum.finish().filter(|_| is_intact.get()))
 }

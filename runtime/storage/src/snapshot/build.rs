@@ -5,21 +5,23 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::iter::Peekable;
 use std::path::PathBuf;
 
 use quorate_core::snapshot::{Part, SnapshotHeader, SnapshotRefusal};
 use quorate_core::space::Eviction;
-use quorate_core::store::{SliceId, SliceSum, Store, Value};
+use quorate_core::store::{SliceId, SliceInfo, SliceSum, Store, Value};
 use quorate_core::wal::{Files as _, slice};
 
 use crate::disk::{Disk, File, Mode, unless_missing};
 use crate::files::Directory;
-use crate::history::{self, SliceFiles, index};
+use crate::history::{self, SliceFiles, Summer, index};
 use crate::layout::Layout;
 use crate::load::load;
 use crate::rows::{Change, TablesError};
 use crate::tables::Tables;
-use crate::values::Writer;
+use crate::values::packed::Packed;
+use crate::values::{Reader, ValueRef, Values, Writer};
 
 type Parts<'a> = dyn Iterator<Item = Part> + 'a;
 
@@ -69,9 +71,16 @@ impl<'a> Builder<'a> {
         local: &SliceFiles,
     ) -> Result<VerifiedSnapshot, BuildError> {
         let built = self.prepare().map_err(disk_error).and_then(|()| {
+            let (tables, parts) = (
+                Tables::open(self.disk(), &self.tables)?,
+                &mut parts.peekable(),
+            );
+            let received = write_values(&tables, parts)?;
             let first = self.write_slices(parts)?;
-            let tables = self.write_tables(first, parts)?;
-            self.verify(header.clone(), tables, local)
+            let is_packing = header.packing.is_some() || self.layout.allows_value_files();
+            let writer = is_packing.then(|| Writer::new(tables.values()));
+            write_rows(&tables, writer, first, parts, &received)?;
+            self.verify(header.clone(), tables, local, &received)
         });
         if built.is_err() {
             self.clear();
@@ -119,28 +128,31 @@ impl<'a> Builder<'a> {
         Ok(None)
     }
 
-    fn write_tables(
+    /// Indexes a slice that has arrived, and returns its sum, unless it is corrupt or lacks a
+    /// value.
+    fn sum_of_received(
         &self,
-        first: Option<Part>,
-        parts: &mut Parts<'_>,
-    ) -> Result<Tables, BuildError> {
-        let tables = Tables::open(self.disk(), &self.tables)?;
-        let mut rows = Rows {
-            parts,
-            next: first,
-            batch: Vec::new().into_iter(),
-            is_complete: false,
-        };
-        let writer = self
-            .layout
-            .allows_value_files()
-            .then(|| Writer::new(tables.values()));
-        tables.ingest(writer, &mut rows)?;
-        if rows.is_complete {
-            Ok(tables)
-        } else {
-            Err(corruption_error("snapshot is incomplete"))
+        info: &SliceInfo,
+        values: &Values,
+        received: &Received,
+    ) -> Option<SliceSum> {
+        let (mut sum, mut has_values) = (Summer::default(), true);
+        let index = index::Built::read(&self.incoming, info.id, |record| {
+            has_values &= received.has_values_of(Packed::parse(record));
+            sum.add(record);
+        });
+        index
+            .ok()
+            .filter(|_| has_values)?
+            .write(&self.incoming, info.id);
+        if info.adds_up_to(&sum.finish()?) {
+            return sum.finish();
         }
+        // It may be from before cluster format 6.
+        let (mut sum, mut reader) = (Summer::default(), Reader::new(values));
+        let add = |record: &[u8]| sum.add_loading(record, |it| reader.read(it).map(Value::new));
+        history::visit_records(&self.incoming, info.id, add).ok()?;
+        sum.finish()
     }
 
     fn verify(
@@ -148,8 +160,10 @@ impl<'a> Builder<'a> {
         mut header: SnapshotHeader,
         tables: Tables,
         local: &SliceFiles,
+        received: &Received,
     ) -> Result<VerifiedSnapshot, BuildError> {
         let mut store = load(&tables).map_err(corruption_error)?;
+        let slices = Vec::from_iter(store.slices().cloned());
         let (mut sums, mut writer) = (BTreeMap::new(), Writer::new(tables.values()));
         // Each slice is left out (`bytes` is `None`: the sender lacks it, or this member declined
         // it), was received, or is reused from this member's history. Go from newest to oldest: if
@@ -163,12 +177,8 @@ impl<'a> Builder<'a> {
             let sum = if file.bytes.is_none() {
                 None
             } else if self.disk().exists(&path).map_err(disk_error)? {
-                let mut sum = SliceSum::default();
-                let index = index::Built::read(&self.incoming, file.id, |it| sum.add(it));
-                index.ok().map(|index| {
-                    index.write(&self.incoming, file.id);
-                    sum
-                })
+                let position = slices.binary_search_by_key(&file.id, |info| info.id).ok();
+                position.and_then(|at| self.sum_of_received(&slices[at], tables.values(), received))
             } else {
                 let sum = history::adopt(local, file.id, &mut writer, &self.incoming);
                 // This member may have evicted or trimmed the slice since it offered to reuse it.
@@ -182,13 +192,12 @@ impl<'a> Builder<'a> {
             if file.bytes.is_none() {
                 history::evict(&self.incoming, file.id).map_err(disk_error)?;
             } else if let Some(sum) = sum {
-                sums.insert(file.id, sum.finish());
+                sums.insert(file.id, sum);
             }
         }
         writer.finish().map_err(disk_error)?;
-        let verified = header.verify(&store, |id| sums.get(&id).cloned());
+        let verified = header.verify(&store, |id| sums.get(&id).copied());
         verified.map_err(corruption_error)?;
-        let slices = Vec::from_iter(store.slices().cloned());
         // Tell the store which of its slices are absent, so that it does not offer that history.
         if let Some(eviction) = Eviction::marked(&slices, |id| !sums.contains_key(&id)) {
             store.history_evicted(eviction.through);
@@ -198,6 +207,63 @@ impl<'a> Builder<'a> {
             tables,
             slices: self.incoming.list().map_err(disk_error)?,
         })
+    }
+}
+
+/// The values that have arrived, ascending.
+struct Received(Vec<ValueRef>);
+
+impl Received {
+    fn has_values_of(&self, row: Option<Packed<'_>>) -> bool {
+        let mut references = row.iter().flat_map(Packed::references);
+        references.all(|reference| self.0.binary_search(&reference).is_ok())
+    }
+}
+
+/// Verifies and writes the values at the start of `parts`.
+fn write_values(
+    tables: &Tables,
+    parts: &mut Peekable<&mut Parts<'_>>,
+) -> Result<Received, BuildError> {
+    let (mut writer, mut received) = (Writer::new(tables.values()), Vec::new());
+    while let Some(Part::Values(values)) = parts.next_if(|it| matches!(it, Part::Values(_))) {
+        for (reference, value) in values {
+            if !reference.matches(&value) {
+                return Err(corruption_error("a value does not match its digest"));
+            }
+            writer.append(reference, &value);
+            received.push(reference);
+        }
+        if writer.has_failed() {
+            break;
+        }
+    }
+    writer.finish().map_err(disk_error)?;
+    Ok(Received(received))
+}
+
+fn write_rows(
+    tables: &Tables,
+    writer: Option<Writer>,
+    first: Option<Part>,
+    parts: &mut Parts<'_>,
+    received: &Received,
+) -> Result<(), BuildError> {
+    let mut rows = Rows {
+        parts,
+        next: first,
+        batch: Vec::new().into_iter(),
+        is_complete: false,
+    };
+    let mut has_values = true;
+    let checked = rows.by_ref().inspect(|(key, row)| {
+        let packed = row.as_ref().and_then(|row| Packed::of_row(key, row));
+        has_values &= received.has_values_of(packed);
+    });
+    tables.ingest(writer, checked)?;
+    match rows.is_complete && has_values {
+        true => Ok(()),
+        false => Err(corruption_error("snapshot is incomplete")),
     }
 }
 
@@ -222,7 +288,7 @@ impl Iterator for Rows<'_, '_> {
                     self.is_complete = true;
                     return None;
                 }
-                Part::Slice { .. } => return None,
+                Part::Values(_) | Part::Slice { .. } => return None,
             }
         }
     }

@@ -110,6 +110,10 @@ impl Incoming {
         lock(&self.state).unlisted = first;
     }
 
+    pub(crate) fn on_values_lost(&self) {
+        lock(&self.state).receiver.on_values_lost();
+    }
+
     /// Handles the header of a new stream. Blocks.
     pub fn on_header(&self, header: SnapshotHeader) -> (SnapshotReply, Next) {
         let history = &self.local.directory;

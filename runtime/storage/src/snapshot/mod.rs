@@ -7,6 +7,7 @@
 mod build;
 mod incoming;
 pub(crate) mod source;
+mod value_list;
 
 pub use build::{BuildError, VerifiedSnapshot};
 pub use incoming::{Incoming, Installed, Next, Suspended};

@@ -1,17 +1,21 @@
 //! Reads a pinned checkpoint as snapshot frames.
 //!
-//! Packed rows and slices are sent with their values filled in. A collection deletes unused values,
-//! so it must know the pinned checkpoints.
+//! Before cluster format 6, packed rows and slices are sent with their values filled in. A
+//! collection deletes unused values, so it must know the pinned checkpoints.
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_core::LogId;
-use quorate_core::snapshot::{CheckpointReader, Framer, SliceFile, SnapshotFrame, SnapshotHeader};
-use quorate_core::store::{Changes, SliceInfo, Store, Value};
+use quorate_core::membership::ClusterFormat;
+use quorate_core::snapshot::{
+    CheckpointReader, Framer, Packing, SliceFile, SnapshotFrame, SnapshotHeader,
+};
+use quorate_core::store::{Changes, SliceInfo, Store, Value, ValueId, ValueRef};
 
+use super::value_list::ValueList;
 use crate::disk::read_range;
 use crate::files::Directory;
 use crate::history::{self, OpenSlice};
@@ -82,6 +86,7 @@ pub struct SnapshotSource {
     sent: Mutex<Sent>,
     /// Set when reading fails, or the receiver finds the snapshot corrupt.
     pub(crate) is_unreadable: Arc<AtomicBool>,
+    pub(crate) log_writes: Arc<AtomicU64>,
 }
 
 /// How far a snapshot has been read. A garbage collection may free the values before this point.
@@ -156,7 +161,14 @@ impl SnapshotSource {
             slices.push(SliceFile { id: info.id, bytes });
             files.push(file);
         }
+        let slice_bytes = files
+            .iter()
+            .map(|it| it.as_ref().map_or(0, |it| it.file_bytes));
         let header = SnapshotHeader {
+            packing: (view.format() >= ClusterFormat::V6).then(|| Packing {
+                source: view.values().fingerprint(),
+                slice_bytes: slice_bytes.collect(),
+            }),
             last: summary.last,
             hash: summary.hash,
             slices,
@@ -167,6 +179,7 @@ impl SnapshotSource {
             view,
             sent: Mutex::default(),
             is_unreadable: Arc::default(),
+            log_writes: Arc::default(),
         })
     }
 
@@ -192,6 +205,19 @@ impl SnapshotSource {
         &self.header
     }
 
+    /// The number of this member's writes to its WAL.
+    #[must_use]
+    pub fn log_writes(&self) -> u64 {
+        self.log_writes.load(Ordering::Relaxed)
+    }
+
+    fn to_unpack<'a>(&self, key: &[u8], row: &'a [u8]) -> Option<Packed<'a>> {
+        self.header
+            .packing
+            .is_none()
+            .then(|| Packed::of_row(key, row))?
+    }
+
     pub(crate) fn sent(&self) -> Sent {
         lock(&self.sent).clone()
     }
@@ -210,6 +236,7 @@ struct Position {
     batch: VecDeque<(Bytes, Bytes, Vec<Value>)>,
     row: Vec<u8>,
     unpacking: Option<Unpacking>,
+    unsent_values: Option<ValueList>,
 }
 
 /// A packed slice that is being unpacked, piece by piece.
@@ -233,6 +260,7 @@ impl FrameReader {
             batch: VecDeque::new(),
             row: Vec::new(),
             unpacking: None,
+            unsent_values: None,
         };
         Self { framer, position }
     }
@@ -287,7 +315,7 @@ impl Reader<'_> {
         {
             let (key, row) = row.map_err(|error| error.what)?;
             bytes += key.len() + row.len();
-            if let Some(row) = Packed::of_row(&key, &row) {
+            if let Some(row) = self.source.to_unpack(&key, &row) {
                 bytes += row.references().map(|it| it.length as usize).sum::<usize>();
                 packed.push(batch.len());
             }
@@ -337,11 +365,27 @@ impl Reader<'_> {
 }
 
 impl CheckpointReader for Reader<'_> {
+    fn next_values(
+        &mut self,
+        after: Option<ValueId>,
+        have: &[u32],
+        bytes: usize,
+    ) -> Result<Vec<(ValueRef, Value)>, String> {
+        self.source.check_view()?;
+        let mut unsent = match self.position.unsent_values.take() {
+            Some(unsent) => unsent,
+            None => ValueList::of(self.source, have, after)?,
+        };
+        let values = unsent.read_next(self.source.view.values(), bytes)?;
+        self.position.unsent_values = (!values.is_empty()).then_some(unsent);
+        Ok(values)
+    }
+
     fn read_slice(&mut self, position: usize, offset: u64, length: usize) -> Result<Value, String> {
         self.source.check_view()?;
         let slice = self.source.files.get(position).and_then(Option::as_ref);
         let slice = slice.ok_or_else(|| format!("there is no slice {position}"))?;
-        let chunk = match slice.is_packed {
+        let chunk = match slice.is_packed && self.source.header.packing.is_none() {
             true => self.read_packed(position, slice, offset, length),
             false => read_range(&*slice.file, offset..offset + length as u64)
                 .map_err(|error| error.to_string()),
@@ -358,7 +402,7 @@ impl CheckpointReader for Reader<'_> {
         let Some((key, row, live)) = self.position.batch.pop_front() else {
             return Ok(None);
         };
-        let Some(packed) = Packed::of_row(&key, &row) else {
+        let Some(packed) = self.source.to_unpack(&key, &row) else {
             return Ok(Some((Value::new(&key), Value::new(&row))));
         };
         let unpacked = packed.unpack(&mut self.position.row, |reference, row| {

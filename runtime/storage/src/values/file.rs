@@ -96,18 +96,19 @@ pub(super) fn peek(disk: &Disk, path: &Path) -> io::Result<(u64, u64)> {
 /// Lists the values of file `number`. Each error names the file, and a corrupt list is
 /// `InvalidData`.
 pub(super) fn read_contents(disk: &Disk, path: &Path, number: u32) -> io::Result<Contents> {
-    let read = || {
-        let file = disk.open(path, Mode::Read)?;
-        let (list, hash) = read_trailer(&*file)?;
-        let bytes = read_range(&*file, list.clone())?;
-        if xxh3_64_with_seed(&bytes, number.into()) != hash {
-            return Err(corrupt_list());
-        }
-        let contents = Contents::new(postcard::from_bytes(&bytes).map_err(|_| corrupt_list())?);
-        let is_valid = contents.bytes == list.start && contents.encoded == bytes;
-        is_valid.then_some(contents).ok_or_else(corrupt_list)
-    };
+    let read = || contents_of(&*disk.open(path, Mode::Read)?, number);
     read().map_err(|error| at(path, &error))
+}
+
+pub(super) fn contents_of(file: &dyn File, number: u32) -> io::Result<Contents> {
+    let (list, hash) = read_trailer(file)?;
+    let bytes = read_range(file, list.clone())?;
+    if xxh3_64_with_seed(&bytes, number.into()) != hash {
+        return Err(corrupt_list());
+    }
+    let contents = Contents::new(postcard::from_bytes(&bytes).map_err(|_| corrupt_list())?);
+    let is_valid = contents.bytes == list.start && contents.encoded == bytes;
+    is_valid.then_some(contents).ok_or_else(corrupt_list)
 }
 
 /// Returns where the list is, and its hash.

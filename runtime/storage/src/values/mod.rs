@@ -11,12 +11,14 @@
 //! - A file is immutable, and enters the index only once it is durable.
 //! - A checkpoint finishes its files before the tables refer to them.
 //! - A file is deleted only if each of its values was copied, or was unreferenced when the
-//!   collection began and has not been referenced since.
+//!   collection began and has not been referenced since. Views of the store that are older than
+//!   the checkpoint can still read it: see `retired`.
 
 mod file;
 mod index;
 pub(crate) mod packed;
 mod reader;
+mod retired;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -25,13 +27,15 @@ use std::mem;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use file::Contents;
 use index::{Entries, Index, Run};
 use quorate_core::space::ValueFile;
+use quorate_core::store::OlderViews;
+pub(crate) use quorate_core::store::{ValueId, ValueRef};
 pub(crate) use reader::Reader;
-use serde::{Deserialize, Serialize};
+use retired::Retired;
 use tracing::error;
 pub use writer::Writer;
 use xxhash_rust::xxh3::xxh3_64;
@@ -44,40 +48,6 @@ pub const DIRECTORY: &str = "values";
 
 /// Files are worth combining if this many fit into one. With the default limits, all small ones do.
 const COMBINED_FILES_MIN: u64 = 32;
-
-/// Identifies a value. The hash is not cryptographic, but each write has a v2 index of its own, so
-/// clients cannot make two IDs collide.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct ValueId {
-    index: u64,
-    /// The XXH3 of the value, which also serves as its checksum.
-    #[serde(with = "postcard::fixint::le")]
-    hash: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct ValueRef {
-    id: ValueId,
-    pub(crate) length: u32,
-}
-
-impl ValueRef {
-    pub(crate) fn new(index: u64, value: &[u8]) -> Option<Self> {
-        let hash = xxh3_64(value);
-        Some(Self {
-            id: ValueId { index, hash },
-            length: value.len().try_into().ok()?,
-        })
-    }
-
-    pub(crate) const fn index(&self) -> u64 {
-        self.id.index
-    }
-
-    pub(crate) fn matches(&self, value: &[u8]) -> bool {
-        value.len() == self.length as usize && xxh3_64(value) == self.id.hash
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Location {
@@ -110,6 +80,13 @@ struct State {
     /// The files in which a read has found corruption. Nothing new refers to their values.
     corrupt_files: BTreeSet<u32>,
     is_history_suspect: bool,
+    are_rows_suspect: bool,
+    /// Whether a writer has had to refer to a cold value that is unreadable.
+    has_lost_value: bool,
+    /// Whether a snapshot has replaced these files, which are then deleted.
+    is_replaced: bool,
+    retired: Vec<Arc<Retired>>,
+    read_error: Option<String>,
     open_error: Option<String>,
     unreported_files: u64,
 }
@@ -130,6 +107,8 @@ pub(crate) struct Corruption {
     pub(crate) files: BTreeSet<u32>,
     /// Whether any slice may be corrupt, or lack a value.
     pub(crate) is_history_suspect: bool,
+    /// Whether a row may refer to a value that is missing.
+    pub(crate) are_rows_suspect: bool,
 }
 
 impl Values {
@@ -192,6 +171,16 @@ impl Values {
 
     pub(crate) fn numbers(&self) -> Vec<u32> {
         self.lock().files.keys().copied().collect()
+    }
+
+    /// A hash of the numbers and sizes of the files.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let state = self.lock();
+        let files = state
+            .files
+            .iter()
+            .map(|(&number, it)| [number.into(), it.file_bytes]);
+        xxh3_64(&Vec::from_iter(files.flatten().flat_map(u64::to_le_bytes)))
     }
 
     pub(crate) fn contents(&self, number: u32) -> io::Result<Vec<ValueRef>> {
@@ -364,10 +353,37 @@ impl Values {
         self.lock().is_history_suspect = true;
     }
 
+    /// Asks for a collection that checks whether the values of all rows exist.
+    pub(crate) fn suspect_rows(&self) {
+        self.lock().are_rows_suspect = true;
+    }
+
+    pub(crate) fn are_rows_suspect(&self) -> bool {
+        self.lock().are_rows_suspect
+    }
+
+    /// Whether a writer has referred to an unreadable value since the last call.
+    pub(crate) fn take_has_lost_value(&self) -> bool {
+        mem::take(&mut self.lock().has_lost_value)
+    }
+
+    /// Why the latest read of a cold value has failed. It names the file.
+    pub fn read_error(&self) -> Option<String> {
+        self.lock().read_error.clone()
+    }
+
+    /// Whether the replica has switched to the store of a snapshot.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.lock().is_replaced
+    }
+
     /// Asks the next collection to repair the value file `number`.
     pub(crate) fn note_corrupt_file(&self, number: u32) {
         let mut state = self.lock();
-        if state.files.contains_key(&number) && state.corrupt_files.insert(number) {
+        if !state.is_replaced
+            && state.files.contains_key(&number)
+            && state.corrupt_files.insert(number)
+        {
             state.unreported_files += 1;
             let path = self.path(number);
             error!(?path, "found a corrupt value file; check the disk");
@@ -385,8 +401,10 @@ impl Values {
         let found = Corruption {
             files: state.corrupt_files.clone(),
             is_history_suspect: mem::take(&mut state.is_history_suspect),
+            are_rows_suspect: mem::take(&mut state.are_rows_suspect),
         };
-        (found.is_history_suspect || !found.files.is_empty()).then_some(found)
+        let is_suspect = found.is_history_suspect || found.are_rows_suspect;
+        (is_suspect || !found.files.is_empty()).then_some(found)
     }
 
     pub(crate) fn is_corrupt(&self, number: u32) -> bool {
@@ -411,13 +429,26 @@ impl Values {
     }
 
     /// Durably deletes a file of which the collection has `copied` the live values. Returns `false`
-    /// instead if a checkpoint has referred to another of its values meanwhile.
-    pub(crate) fn remove(&self, number: u32, copied: &[ValueRef]) -> io::Result<bool> {
+    /// instead if a checkpoint has referred to another of its values meanwhile. While `views` are
+    /// open, they can still read the file.
+    pub(crate) fn remove(
+        &self,
+        number: u32,
+        copied: &[ValueRef],
+        views: &OlderViews,
+    ) -> io::Result<bool> {
         let contents = match self.contents(number) {
             Ok(contents) => Some(contents),
             // The file is corrupt, or an earlier attempt deleted it but could not sync that.
             Err(error) if is_corruption(&error) => None,
             Err(error) => return Err(error),
+        };
+        let retired = match contents
+            .as_ref()
+            .filter(|it| it.len() > copied.len() && views.are_open())
+        {
+            Some(contents) => Retired::open(self, number, contents, views)?,
+            None => None,
         };
         let copied = HashSet::from_iter(copied.iter().map(|value| value.id));
         let mut state = self.lock();
@@ -429,6 +460,7 @@ impl Values {
         if needed.is_some_and(|ids| !ids.is_subset(&copied)) {
             return Ok(false);
         }
+        state.retired.extend(retired.map(Arc::new));
         // Take the file out of the index before unlocking, so that no checkpoint can refer to it.
         if let Some(indexes) = state
             .files

@@ -12,7 +12,7 @@
 use std::io;
 
 use postcard::experimental::serialized_size;
-use quorate_core::store::{RowKind, RowValue};
+use quorate_core::store::{Event, RowKind, RowValue, SplitRow, Stored, Value};
 
 use super::ValueRef;
 
@@ -52,10 +52,36 @@ pub(super) fn pack(
     if references.is_empty() {
         return None;
     }
-    let mut packed = postcard::to_extend(&references, MARKER.to_vec()).ok()?;
-    packed.extend_from_slice(&rest);
-    packed.extend_from_slice(&row[copied..]);
-    Some(packed)
+    rest.extend_from_slice(&row[copied..]);
+    Some(encode(&references, &rest))
+}
+
+/// Packs a row whose large values are already cut out.
+pub(super) fn pack_split(row: &SplitRow) -> Vec<u8> {
+    let references = row.values.iter();
+    let references = references.filter_map(|(at, value)| Some((*at, value.reference()?)));
+    encode(&Vec::from_iter(references), &row.rest)
+}
+
+fn encode(references: &[(usize, ValueRef)], rest: &[u8]) -> Vec<u8> {
+    /// Enough for the marker and two references.
+    const LIST_BYTES: usize = 64;
+
+    let mut packed = Vec::with_capacity(LIST_BYTES + rest.len());
+    packed.extend_from_slice(&MARKER);
+    packed = postcard::to_extend(references, packed).expect("plain data encodes");
+    packed.extend_from_slice(rest);
+    packed
+}
+
+/// Decodes a stored event. If it is packed, its large values are cold.
+pub(crate) fn decode_event(record: &[u8]) -> Option<Event<Stored>> {
+    let Some(packed) = Packed::parse(record) else {
+        return Event::decode(record, [None, None]);
+    };
+    let mut row = Vec::new();
+    packed.strip(&mut row)?;
+    Event::decode(&row, packed.filed(RowKind::Event, |_| Ok(None)).ok()?)
 }
 
 #[derive(Debug)]
@@ -100,16 +126,35 @@ impl<'a> Packed<'a> {
         references.map(move |(position, reference)| (*reference, Some(*position) != value_at))
     }
 
-    /// Overwrites `row` with an unpacked row that has `substitutes` in place of the values.
-    pub(crate) fn substitute(&self, row: &mut Vec<u8>, substitutes: &[Vec<u8>]) -> Option<()> {
+    /// The value and the previous value of a key or an event, where they are references. `read`
+    /// returns the bytes of each that is to be resident.
+    pub(crate) fn filed(
+        &self,
+        kind: RowKind,
+        mut read: impl FnMut(&ValueRef) -> io::Result<Option<Value>>,
+    ) -> io::Result<[Option<Stored>; 2]> {
+        let mut filed = [None, None];
+        let mut add = |reference, is_previous: bool| {
+            filed[usize::from(is_previous)] = Some(Stored::filed(reference, read(&reference)?));
+            io::Result::Ok(())
+        };
+        match kind {
+            RowKind::Event => self.event_references().try_for_each(|it| add(it.0, it.1))?,
+            RowKind::Key | RowKind::Response => {
+                self.references().try_for_each(|it| add(it, false))?
+            }
+        }
+        Ok(filed)
+    }
+
+    /// Overwrites `row` with an unpacked row in which those values are empty.
+    pub(crate) fn strip(&self, row: &mut Vec<u8>) -> Option<()> {
         row.clear();
         let mut copied = 0;
-        for ((position, reference), value) in self.references.iter().zip(substitutes) {
-            // Replace the value's length prefix too.
-            let end = position.checked_sub(serialized_size(&reference.length).ok()?)?;
-            row.extend_from_slice(self.rest.get(copied..end)?);
-            *row = postcard::to_extend(&value.len(), std::mem::take(row)).ok()?;
-            row.extend_from_slice(value);
+        for (position, reference) in &self.references {
+            let length_at = position.checked_sub(serialized_size(&reference.length).ok()?)?;
+            row.extend_from_slice(self.rest.get(copied..length_at)?);
+            row.push(0);
             copied = *position;
         }
         row.extend_from_slice(&self.rest[copied..]);

@@ -3,6 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 
+use quorate_core::store::{Unreadable, Value, ValueFiles};
+
 use super::{Location, ValueRef, Values, file};
 use crate::disk::{File, Mode};
 
@@ -68,6 +70,15 @@ impl<'a> Reader<'a> {
 
     /// Reads a value and verifies its hash. Fails with `InvalidData` if it is missing or corrupt.
     pub(crate) fn read(&mut self, reference: &ValueRef) -> io::Result<&[u8]> {
+        self.read_at(reference, None)
+    }
+
+    /// Like [`read`](Self::read), for a value that may have been located before.
+    pub(crate) fn read_at(
+        &mut self,
+        reference: &ValueRef,
+        mut known: Option<Location>,
+    ) -> io::Result<&[u8]> {
         let values = self.values;
         let invalid = |problem| {
             let index = reference.id.index;
@@ -76,7 +87,14 @@ impl<'a> Reader<'a> {
         };
         loop {
             let missing = || file::at(&values.directory, &invalid("missing"));
-            let location = values.locate(reference)?.ok_or_else(missing)?;
+            let location = known
+                .take()
+                .map_or_else(|| values.locate(reference), |it| Ok(Some(it)))?;
+            let Some(location) = location else {
+                self.buffered = 0..0;
+                self.buffer = values.read_retired(reference).ok_or_else(missing)?;
+                return Ok(&self.buffer);
+            };
             let error = match self.fill(location, reference.length) {
                 Ok(range) if reference.matches(&self.buffer[range.clone()]) => {
                     return Ok(&self.buffer[range]);
@@ -131,6 +149,35 @@ impl<'a> Reader<'a> {
 fn range_of(location: Location, length: u32) -> Range<u64> {
     let start = u64::from(location.offset);
     start..start + u64::from(length)
+}
+
+impl ValueFiles for Values {
+    fn on_replaced(&self) {
+        self.lock().is_replaced = true;
+    }
+
+    fn read(&self, references: &[ValueRef]) -> Vec<Result<Value, Unreadable>> {
+        let unreadable = |error: &io::Error| {
+            let mut state = self.lock();
+            // A corrupt file is on record, but a missing one may not be.
+            state.are_rows_suspect |= state.corrupt_files.is_empty() && super::is_corruption(error);
+            state.read_error = Some(error.to_string());
+            Err(Unreadable(error.to_string()))
+        };
+        let order = match self.disk_order(references) {
+            Ok(order) => order,
+            Err(error) => return vec![unreadable(&error); references.len()],
+        };
+        let mut reader = self.reader_for(references, &order);
+        let mut values = vec![Ok(Value::default()); references.len()];
+        for &(location, position) in &order {
+            values[position] = match reader.read_at(&references[position], location) {
+                Ok(value) => Ok(Value::new(value)),
+                Err(error) => unreadable(&error),
+            };
+        }
+        values
+    }
 }
 
 impl Values {

@@ -8,10 +8,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_core::store::{NodeState, RowKind};
+use quorate_core::store::{RowKind, SplitRow, Stored};
 
-use super::packed::pack;
-use super::{ValueId, ValueRef, Values, file};
+use super::packed::{pack, pack_split};
+use super::{Reader, ValueId, ValueRef, Values, file, is_corruption};
 use crate::disk::{Disk, File, Mode};
 
 /// The most unsynced bytes, so that the WAL's syncs never queue behind a large one.
@@ -27,6 +27,8 @@ pub struct Writer {
     written: u64,
     /// After `retain_all`, the values that need no further lookup.
     known: Option<HashSet<ValueId>>,
+    /// The cold values that something refers to, though they are unreadable.
+    lost: HashSet<ValueId>,
 }
 
 /// An unfinished file, which is removed on drop.
@@ -54,32 +56,38 @@ impl Writer {
             error: None,
             written: 0,
             known: None,
+            lost: HashSet::new(),
         }
     }
 
     /// Returns `row` with references in place of its large values, and adds those that are new.
-    pub(crate) fn pack(&mut self, kind: RowKind, row: Vec<u8>) -> Vec<u8> {
-        let bytes_min = self.values.disk.limits().value_bytes_min;
-        let packed = pack(kind, &row, bytes_min, |it, value| self.add(it, value));
-        packed.unwrap_or(row)
+    pub(crate) fn pack(&mut self, kind: RowKind, row: SplitRow) -> Vec<u8> {
+        if row.values.is_empty() {
+            let bytes_min = self.values.disk.limits().value_bytes_min;
+            let packed = pack(kind, &row.rest, bytes_min, |it, value| self.add(it, value));
+            return packed.unwrap_or(row.rest);
+        }
+        row.values.iter().for_each(|it| self.add_stored(&it.1));
+        pack_split(&row)
     }
 
-    /// Adds the value of `node`, if that is large.
-    pub(crate) fn add_value_of(&mut self, node: &NodeState) {
-        if let Some((reference, value)) = self.large_value(node) {
-            self.add(reference, value);
+    /// Adds `value`, if it is large.
+    pub(crate) fn add_stored(&mut self, value: &Stored) {
+        match (value.reference(), value.bytes()) {
+            (Some(reference), Some(bytes)) => self.add(reference, bytes),
+            (Some(reference), None) => self.keep(reference),
+            (None, _) => {}
         }
     }
 
-    /// Looks up the values of `nodes` ahead of their rows, which come in another order than the
-    /// files' lists, and would each read one. Calls `on_step` twice for each large value.
-    pub(crate) fn retain_all<'a>(
+    /// Looks up `references` ahead of their rows, which come in another order than the files'
+    /// lists, and would each read one. Calls `on_step` twice for each.
+    pub(crate) fn retain_all(
         &mut self,
-        nodes: impl Iterator<Item = &'a NodeState>,
+        references: impl Iterator<Item = ValueRef>,
         mut on_step: impl FnMut(),
     ) {
-        let values = nodes.filter_map(|node| self.large_value(node));
-        let mut ids = Vec::from_iter(values.inspect(|_| on_step()).map(|(it, _)| it.id));
+        let mut ids = Vec::from_iter(references.inspect(|_| on_step()).map(|it| it.id));
         ids.sort_unstable();
         let (mut known, mut last) = (HashSet::with_capacity(ids.len()), None);
         let ids = ids.into_iter().inspect(|_| on_step());
@@ -87,28 +95,48 @@ impl Writer {
         self.known = Some(known);
     }
 
-    fn large_value<'a>(&self, node: &'a NodeState) -> Option<(ValueRef, &'a [u8])> {
-        let bytes_min = self.values.disk.limits().value_bytes_min;
-        let value = node.value.as_ref().filter(|it| it.len() >= bytes_min)?;
-        Some((ValueRef::new(node.modified.revision.0, value)?, value))
-    }
-
     /// Adds a value, unless it is stored already.
     pub(crate) fn add(&mut self, reference: ValueRef, value: &[u8]) {
-        if self
-            .known
-            .as_mut()
-            .is_some_and(|it| !it.insert(reference.id))
-        {
-            return;
-        }
-        let is_open = |open: &OpenFile| open.ids.contains(&reference.id);
-        // If a finished file has the value, `retain` also keeps a garbage collection from deleting
-        // it.
-        if !self.open.as_ref().is_some_and(is_open) && !self.values.retain(reference.id, &mut None)
-        {
+        if !self.has(reference.id) {
+            self.lost.remove(&reference.id);
             self.append(reference, value);
         }
+    }
+
+    /// Makes sure that a cold value stays. If its file is corrupt, this copies it.
+    fn keep(&mut self, reference: ValueRef) {
+        let (values, id) = (Arc::clone(&self.values), reference.id);
+        if self.lost.contains(&id) || self.has(id) {
+            return;
+        }
+        // `has` knows only the files that are indexed.
+        if matches!(values.locate(&reference), Ok(Some(_))) && values.retain(id, &mut None) {
+            return;
+        }
+        match Reader::new(&values).read(&reference) {
+            Ok(value) => self.append(reference, value),
+            Err(error) if is_corruption(&error) => {
+                self.known
+                    .iter_mut()
+                    .for_each(|known| _ = known.remove(&id));
+                self.lost.insert(id);
+            }
+            Err(error) => _ = self.error.get_or_insert(error),
+        }
+    }
+
+    /// Whether the value needs no further copy. If not, the caller must add one.
+    fn has(&mut self, id: ValueId) -> bool {
+        // If a finished file has the value, `retain` also keeps a garbage collection from deleting
+        // it.
+        self.known.as_mut().is_some_and(|it| !it.insert(id))
+            || self.open.as_ref().is_some_and(|it| it.ids.contains(&id))
+            || self.values.retain(id, &mut None)
+    }
+
+    /// Whether any of the cold values so far was unreadable. They are then forgotten.
+    pub(crate) fn take_has_lost_value(&mut self) -> bool {
+        !std::mem::take(&mut self.lost).is_empty()
     }
 
     /// Adds a value, even if it is stored already.
@@ -117,6 +145,10 @@ impl Writer {
             self.error = self.try_append(reference, value).err();
             self.written += value.len() as u64;
         }
+    }
+
+    pub(crate) const fn has_failed(&self) -> bool {
+        self.error.is_some()
     }
 
     pub(crate) const fn written(&self) -> u64 {
@@ -129,6 +161,7 @@ impl Writer {
             return Err(error);
         }
         self.finish_file()?;
+        self.values.lock().has_lost_value |= !self.lost.is_empty();
         Ok(self.written)
     }
 

@@ -193,8 +193,8 @@ pub async fn state_at(
                  points and timelines"
             ));
         }
-        for chunk in super::format::encode(restored.header, snapshot.into_backup()) {
-            output.write_all(&chunk)?;
+        for chunk in super::format::encode_snapshot(restored.header, snapshot) {
+            output.write_all(&chunk.map_err(io::Error::other)?)?;
         }
         output.flush()?;
         Ok(restored)

@@ -4,8 +4,10 @@
 //! a SHA-256 of its name and of all those bytes. Parameters named `prefetched` are its first bytes
 //! from `read_ahead`, and may be empty.
 
+use crate::spill::Spill;
 use std::collections::VecDeque;
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::sync::Arc;
 use std::{fmt, iter};
 
 use bytes::{Buf as _, Bytes};
@@ -127,10 +129,19 @@ impl Archive {
         }
     }
 
-    pub(super) fn read_full(&self, object: &Object) -> Result<Store, Error> {
-        let store = self.read(object, Bytes::new(), |input| image::load(input))?;
+    pub(super) fn read_full(&self, object: &Object) -> Result<(Store, Arc<Spill>), Error> {
+        let (spill, mut spilled) = (Spill::new(&std::env::temp_dir()), Ok(()));
+        // A full temporary directory must not make the object seem corrupt.
+        let store = self.read(object, Bytes::new(), |input| {
+            image::load(input, &spill).unwrap_or_else(|error| {
+                spilled = Err(error);
+                Err(io::ErrorKind::Other.into())
+            })
+        });
+        spilled?;
+        let store = store?;
         match Mark::of(&store, object.mark.time_ms) == object.mark {
-            true => Ok(store),
+            true => Ok((store, spill)),
             false => Err(damaged(object, "it holds another state than its name says")),
         }
     }

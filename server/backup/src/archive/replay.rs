@@ -1,6 +1,8 @@
 //! Rebuilds the state at a point from a full backup and the log, and verifies an archive.
 
 use std::cmp::Ordering;
+use std::io;
+use std::sync::Arc;
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::store::{Snapshot, Store};
@@ -9,6 +11,7 @@ use quorate_storage::log_batch::{LogBatch, LogPosition};
 use super::object::{affects_only_one_object, damaged};
 use super::{Archive, Catalog, Error, Gap, Mark, Neighbor, Object, Point};
 use crate::format::Header;
+use crate::spill::Spill;
 
 /// Describes a restored state.
 #[derive(Clone, Debug)]
@@ -165,8 +168,10 @@ impl Archive {
     }
 
     fn start(&self, base: &Object, point: Point) -> Result<Replay, Error> {
+        let (store, spill) = self.read_full(base)?;
         Ok(Replay {
-            store: self.read_full(base)?,
+            store,
+            spill,
             point,
             time_ms: base.mark.time_ms,
             reached: *base,
@@ -216,6 +221,7 @@ impl Archive {
 
 struct Replay {
     store: Store,
+    spill: Arc<Spill>,
     point: Point,
     /// The time of the last entry, or else of the full backup.
     time_ms: u64,
@@ -294,11 +300,15 @@ impl Replay {
                 Err(error) => return Err(error),
             };
             let has_reached_point = self
-                .apply_object(object, batches)
+                .apply_object(object, batches)?
                 .map_err(|reason| self.unreachable_error(damaged(object, reason)))?;
             if has_reached_point {
                 return Ok(());
             }
+            // Cache the last change now, because the next line discards the history that describes
+            // it. That also frees the changed rows, which a member would write to its disk.
+            self.last_change();
+            (self.store).spill(|reference, value| self.spill.save(reference, value))?;
             (self.reached, is_end_damaged) = (*object, false);
         }
         let before = self.reached;
@@ -320,24 +330,27 @@ impl Replay {
         &mut self,
         object: &Object,
         batches: Vec<LogBatch>,
-    ) -> Result<bool, &'static str> {
+    ) -> Result<Result<bool, &'static str>, Error> {
         for mut batch in batches {
             let position = LogPosition::applied(&self.store);
             if batch.last().index < position.index {
                 continue;
             }
             if !batch.skip_to(position) {
-                return Err("it belongs to another history of this cluster");
+                return Ok(Err("it belongs to another history of this cluster"));
             }
             for (time_ms, entry) in &batch.entries {
                 let revision = self.store.v3_revision();
                 self.time_ms = *time_ms;
-                self.apply(entry)?;
+                self.store.load_operands(entry).map_err(io::Error::other)?;
+                if let Err(reason) = self.apply(entry) {
+                    return Ok(Err(reason));
+                }
                 if matches!(self.point, Point::Entry(_)) && self.store.v3_revision() > revision {
                     self.last_change_ms = Some(*time_ms);
                 }
                 if self.compare_with_point().is_ge() {
-                    return Ok(true);
+                    return Ok(Ok(true));
                 }
             }
             let mark = self.mark();
@@ -345,18 +358,13 @@ impl Replay {
                 || (batch.hash.filter(|_| self.store.is_hash_comparable()))
                     .is_some_and(|it| it != self.store.redacted_hash())
             {
-                return Err("replaying it gives another state than the member had");
+                return Ok(Err("replaying it gives another state than the member had"));
             }
         }
         if Mark::of(&self.store, object.mark.time_ms) != object.mark {
-            return Err("it ends at another state than its name says");
+            return Ok(Err("it ends at another state than its name says"));
         }
-        // Cache the last change now, because the next lines discard the history that describes it.
-        self.last_change();
-        // Frees the history and the changed rows, which a member would write to its disk.
-        drop(self.store.take_changes());
-        self.store.checkpointed(self.store.applied(), 0);
-        Ok(false)
+        Ok(Ok(false))
     }
 
     fn apply(&mut self, entry: &Entry) -> Result<(), &'static str> {

@@ -7,24 +7,29 @@ use std::sync::Arc;
 use prost::Message as _;
 use quorate_core::store::backup::Record;
 use quorate_core::store::v3::KeyValue;
-use quorate_core::store::{Auth, Snapshot, Value};
+use quorate_core::store::{Auth, Snapshot, Unreadable, Value};
 use ring::digest::{Context, SHA256};
 
 use super::accounts::Accounts;
 use super::extras;
 use super::schema::{self, KeyMeta, Lease, REVISION_BYTES, TOMBSTONE, revision_key};
 use crate::bolt::write::{self, Bucket};
+use crate::failure::Failure;
 use crate::format::Header;
 
 const CHUNK_BYTES: usize = 96 << 10;
 
 /// Encodes a snapshot lazily. The call itself visits all keys to sort them by revision, and the
-/// iterator holds 32 bytes for each.
-pub fn encode(header: Header, snapshot: &Snapshot) -> impl Iterator<Item = Vec<u8>> + use<> {
-    let mut nodes = write::pages(buckets(header, snapshot));
+/// iterator holds 32 bytes for each. It blocks for cold values, and ends at one that is unreadable.
+pub fn encode(
+    header: Header,
+    snapshot: &Snapshot,
+) -> impl Iterator<Item = Result<Vec<u8>, Unreadable>> + use<> {
+    let failure = Failure::default();
+    let mut nodes = write::pages(buckets(header, snapshot, failure.clone()));
     // The running checksum, or `None` once the last chunk has been returned.
     let mut unfinished = Some(Context::new(&SHA256));
-    std::iter::from_fn(move || {
+    failure.guard(std::iter::from_fn(move || {
         let mut digest = unfinished.take()?;
         let mut chunk = Vec::with_capacity(128 << 10);
         for node in nodes.by_ref() {
@@ -37,10 +42,10 @@ pub fn encode(header: Header, snapshot: &Snapshot) -> impl Iterator<Item = Vec<u
         }
         chunk.extend(digest.finish().as_ref());
         Some(chunk)
-    })
+    }))
 }
 
-fn buckets(header: Header, snapshot: &Snapshot) -> Vec<Bucket> {
+fn buckets(header: Header, snapshot: &Snapshot, failure: Failure) -> Vec<Bucket> {
     let revision = match snapshot.v3_revision() {
         // Until the cluster enables v3 (cluster format 3), a key's revision is its v2 index plus
         // one. Despite its name, `Snapshot::revision` is the v2 index.
@@ -77,7 +82,7 @@ fn buckets(header: Header, snapshot: &Snapshot) -> Vec<Bucket> {
         Bucket::of(schema::ROLES, accounts.role_entries()),
         Bucket::of(schema::USERS, accounts.user_entries()),
         Bucket::of("cluster", Vec::new()),
-        key_bucket(snapshot.clone(), revision),
+        key_bucket(snapshot.clone(), revision, failure),
         Bucket::of(schema::LEASES, lease_entries.collect()),
         Bucket::of("members", Vec::new()),
         Bucket::of("members_removed", Vec::new()),
@@ -86,11 +91,11 @@ fn buckets(header: Header, snapshot: &Snapshot) -> Vec<Bucket> {
     ]
 }
 
-fn key_bucket(snapshot: Snapshot, revision: i64) -> Bucket {
+fn key_bucket(snapshot: Snapshot, revision: i64, failure: Failure) -> Bucket {
     // Each key's modification revision, name and encoded size. etcd sorts its entries by revision.
     let mut order: Vec<(i64, Value, usize)> = Vec::with_capacity(snapshot.key_count());
-    order.extend(snapshot.key_values().map(|kv| {
-        let bytes = encode_without_value(&kv).len() + kv.value.len();
+    order.extend(snapshot.stored_keys().map(|(kv, value)| {
+        let bytes = encode_without_value(&kv, value.len()).len() + value.len();
         (kv.mod_revision, kv.key, bytes)
     }));
     order.sort_unstable();
@@ -106,23 +111,27 @@ fn key_bucket(snapshot: Snapshot, revision: i64) -> Bucket {
     // `position` is etcd's sub-revision, which numbers the keys that share a revision.
     let (shared, mut previous, mut position) = (Arc::clone(&order), 0, 0);
     let entries = (0..order.len()).map(move |index| {
-        let (revision, name, _) = &shared[index];
+        let (revision, name, bytes) = &shared[index];
         position = if *revision == previous {
             position + 1
         } else {
             0
         };
         previous = *revision;
-        let kv = snapshot.key_value(name).expect("the snapshot listed it");
-        let mut value = encode_without_value(&kv);
-        value.extend_from_slice(&kv.value);
+        let (kv, stored) = snapshot.stored_key(name).expect("the snapshot listed it");
+        let mut value = encode_without_value(&kv, stored.len());
+        match failure.note(snapshot.source().load_one(stored)) {
+            Some(loaded) => value.extend_from_slice(&loaded),
+            // The layout is planned, though this chunk is dropped.
+            None => value.resize(*bytes, 0),
+        }
         (revision_key(*revision, position), value)
     });
     let entries = entries.chain(marker.clone().map(|key| (key, Vec::new())));
     Bucket::new(schema::KEYS, sizes, entries)
 }
 
-fn encode_without_value(kv: &KeyValue) -> Vec<u8> {
+fn encode_without_value(kv: &KeyValue, value_bytes: usize) -> Vec<u8> {
     let meta = KeyMeta {
         key: kv.key.to_vec(),
         create_revision: kv.create_revision,
@@ -132,7 +141,7 @@ fn encode_without_value(kv: &KeyValue) -> Vec<u8> {
     };
     let mut bytes = meta.encode_to_vec();
     bytes.push(schema::VALUE_FIELD);
-    prost::encode_length_delimiter(kv.value.len(), &mut bytes).expect("a vector grows");
+    prost::encode_length_delimiter(value_bytes, &mut bytes).expect("a vector grows");
     bytes
 }
 
@@ -140,7 +149,7 @@ fn encode_without_value(kv: &KeyValue) -> Vec<u8> {
 #[must_use]
 pub fn limitations(snapshot: &Snapshot) -> Vec<String> {
     let (mut v2_keys, mut expiring, mut directories, mut leases) = (0, Vec::new(), 0, 0);
-    for record in snapshot.clone().into_backup() {
+    for record in snapshot.clone().into_blank_backup() {
         if let Some(node) = record.node()
             && node.ttl.is_some()
             && !matches!(&record, Record::Kv { kv, .. } if kv.lease != 0)

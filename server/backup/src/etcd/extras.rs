@@ -36,12 +36,12 @@ pub(super) fn entries(
     snapshot: Snapshot,
 ) -> impl Iterator<Item = Entry> {
     let (blank, root) = (Value::default(), Path::root());
-    let records = snapshot.into_backup().map(move |mut record| {
+    let records = snapshot.into_blank_backup().map(move |mut record| {
         if let Record::Kv { kv, node, .. } = &mut record {
-            (kv.key, kv.value) = (blank.clone(), blank.clone());
+            kv.key = blank.clone();
             node.iter_mut().for_each(|node| node.path = root.clone());
-        } else if let Record::Key { node, value, .. } = &mut record {
-            (node.path, *value) = (root.clone(), blank.clone());
+        } else if let Record::Key { node, .. } = &mut record {
+            node.path = root.clone();
         }
         record
     });

@@ -3,8 +3,12 @@
 
 use std::io::{self, Read, Write};
 use std::iter;
+use std::sync::Arc;
 
-use quorate_core::store::Store;
+use quorate_core::store::{Loader, Store, Stored, Unreadable, ValueSource};
+
+use crate::failure::Failure;
+use crate::spill::Spill;
 
 const CHUNK_BYTES: usize = 120 << 10;
 
@@ -12,13 +16,17 @@ const CHUNK_BYTES: usize = 120 << 10;
 const FIELD_BYTES_MAX: u32 = 256 << 20;
 
 /// Encodes `store` lazily and without its secrets, in chunks of about 120 KiB. A store with a
-/// [lost slice](Store::lost_slice) gives no chunk, which is not a complete image.
-pub fn encode(store: &mut Store) -> impl Iterator<Item = Vec<u8>> + '_ {
-    let rows = store
-        .encode_redacted()
-        .map(|it| it.chain([Default::default()]));
+/// [lost slice](Store::lost_slice) gives no chunk, which is not a complete image. Blocks for cold
+/// values, and ends at one that is unreadable.
+pub fn encode(store: &mut Store) -> impl Iterator<Item = Result<Vec<u8>, Unreadable>> + '_ {
+    let failure = Failure::default();
+    let noted = failure.clone();
+    let rows = store.encode_redacted().map(|rows| {
+        let rows = rows.map_while(move |row| noted.note(row));
+        rows.chain([Default::default()])
+    });
     let mut rows = rows.into_iter().flatten();
-    iter::from_fn(move || {
+    failure.guard(iter::from_fn(move || {
         let mut chunk = Vec::new();
         while chunk.len() < CHUNK_BYTES
             && let Some((key, row)) = rows.next()
@@ -26,7 +34,7 @@ pub fn encode(store: &mut Store) -> impl Iterator<Item = Vec<u8>> + '_ {
             write_row(&mut chunk, &key, &row).expect("a Vec takes everything");
         }
         (!chunk.is_empty()).then_some(chunk)
-    })
+    }))
 }
 
 /// Copies an image, and fails unless it is complete.
@@ -37,14 +45,29 @@ pub(crate) fn copy(mut input: impl Read, output: &mut dyn Write) -> io::Result<(
     write_row(output, &[], &[])
 }
 
-/// Loads an image, which verifies its state hash.
-pub(crate) fn load(mut input: impl Read) -> io::Result<Store> {
-    // `Store::load` takes plain rows, so a read error ends the iterator and is kept here. It takes
-    // precedence over the error that the missing rows then cause.
-    let mut result = Ok(());
-    let rows = iter::from_fn(|| read_row(&mut input).map_err(|it| result = Err(it)).ok()?);
-    let store = Store::load(rows);
-    result.and_then(|()| store.map_err(io::Error::other))
+/// Loads an image, which verifies its state hash. From cluster format 6 on, its large values go to
+/// `spill`. The outer error is that of `spill`.
+pub(crate) fn load(mut input: impl Read, spill: &Arc<Spill>) -> io::Result<io::Result<Store>> {
+    let (mut loader, mut spilled) = (Loader::default(), Ok(()));
+    let mut add_rows = || {
+        while let Some((key, row)) = read_row(&mut input)? {
+            let file = |value: &Stored| spill.file(value).map_err(|it| spilled = Err(it)).ok();
+            loader
+                .add_filing(&key, &row, file)
+                .map_err(io::Error::other)?;
+            if spilled.is_err() {
+                break;
+            }
+        }
+        io::Result::Ok(())
+    };
+    let added = add_rows();
+    spilled?;
+    let store = added.and_then(|()| loader.finish().map_err(io::Error::other));
+    Ok(store.map(|mut store| {
+        store.set_source(ValueSource::new(spill.clone()));
+        store
+    }))
 }
 
 fn write_row(output: &mut dyn Write, key: &[u8], row: &[u8]) -> io::Result<()> {

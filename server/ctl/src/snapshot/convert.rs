@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use quorate_backup::etcd;
 use quorate_backup::format::{self, Contents};
+use quorate_backup::spill::Spill;
 use quorate_core::store::Value;
 use quorate_core::store::backup::{self, Record};
 
@@ -53,12 +54,16 @@ impl Convert {
             .map_or(is_backup, |format| format == "etcd")
         {
             let (header, mut outcome) = (contents.header, Ok(()));
-            let store = backup::load(header.index, until_error(contents, &mut outcome));
+            let spill = Spill::new(file.temporary.path().parent().unwrap_or(Path::new(".")));
+            let store = spill.load_backup(header.index, until_error(contents, &mut outcome));
             outcome.map_err(in_file(source))?;
             let snapshot = store.map_err(in_file(source))?.snapshot();
             limitations = etcd::limitations(&snapshot);
             etcd::encode(header, &snapshot)
-                .try_for_each(|chunk| file.temporary.write_all(&chunk))
+                .try_for_each(|chunk| {
+                    file.temporary
+                        .write_all(&chunk.map_err(std::io::Error::other)?)
+                })
                 .map_err(in_file(&self.destination))?;
         } else {
             write_backup(contents, source, &mut file)?;

@@ -149,6 +149,7 @@ impl Restore {
             }
         };
         let restore = RestoreOptions {
+            format_max: None,
             index: header.index,
             new_index: index,
             token: self.initial_cluster_token.clone(),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_backup::etcd::{CONVERTED, DIRECTORY_BACKUP};
 use quorate_backup::format::{self, Reader};
+use quorate_core::store::Unreadable;
 use quorate_runtime::internal::{is_formatted, read_maybe_running, read_stopped};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
@@ -224,7 +225,7 @@ async fn read_directory(
             errln!("Warning: the end of the log is corrupt, so the backup lacks the last writes");
         }
         let header = format::Header::of(&state.snapshot, state.cluster_id, state.age);
-        let chunks = format::encode(header, state.snapshot.into_backup());
+        let chunks = format::encode_snapshot(header, state.snapshot);
         let written = Tee {
             chunks,
             unread: io::Cursor::default(),
@@ -242,13 +243,14 @@ struct Tee<I> {
     output: File,
 }
 
-impl<I: Iterator<Item = Vec<u8>>> io::Read for Tee<I> {
+impl<I: Iterator<Item = std::result::Result<Vec<u8>, Unreadable>>> io::Read for Tee<I> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.unread.read(buffer)?;
         if count == 0
             && !buffer.is_empty()
             && let Some(chunk) = self.chunks.next()
         {
+            let chunk = chunk.map_err(io::Error::other)?;
             self.output.write_all(&chunk)?;
             self.unread = io::Cursor::new(chunk);
             return self.unread.read(buffer);

@@ -42,7 +42,11 @@ pub(crate) async fn range_stream(
     });
     // Sampling visits every key, so it runs on a worker thread.
     let start = move || {
-        let outdated = Outdated::of_keys(charge, Sample::of(|| kvs.iter()), &node);
+        let outdated = Outdated::of_keys(
+            charge,
+            Sample::of(|| kvs.iter().map(|kv| (kv, kv.value.len()))),
+            &node,
+        );
         let mut rest = Bulky::new(kvs.into_iter());
         let next = move || {
             let (mut kvs, mut bytes) = (Vec::new(), 0);

@@ -72,10 +72,12 @@ impl Session {
     fn new(call: Arc<Call>, requests: Messages<pb::WatchRequest>) -> Self {
         call.api.metrics.watch_streams.inc();
         let progress_interval = call.api.options.progress_interval;
+        let mut channel = call.watch_channel();
+        channel.leave_values_cold();
         Self {
             // A client's half-close does not end its watches.
             requests: requests.chain(stream::pending()).boxed(),
-            channel: call.watch_channel(),
+            channel,
             machine: WatchSession::new(StreamLimits::default()),
             gauged_watches: 0,
             start_revision: 0,

@@ -3,9 +3,13 @@
 //!
 //! JSON and gzip messages can be encoded only whole, and wait for that memory. If they do not get
 //! it, a gRPC message is sent uncompressed, and a JSON message as several fragments.
+//!
+//! Cold values are read on a blocking thread. If there are many, they are read twice, to measure
+//! and to encode them. An unreadable one ends the stream, and the client resumes its watches.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use prost::Message as _;
 use quorate_core::session::WatchOptions;
 use quorate_core::store::v3::{Batch, WatchEvent};
@@ -14,16 +18,21 @@ use tonic::Result;
 
 use crate::admission::{Bulky, Charge, ChargeKind};
 use crate::v3::call::{Call, Encoded, Format, INLINE_BYTES_MAX, UNCHECKED_BYTES_MAX};
+use crate::v3::error;
 use crate::v3::wire::encode::{CHUNK_BYTES, Encode as _, Pieces, Sink as _, field_length};
 use crate::v3::wire::grpc::{self, Encoding};
 
 /// The number of the field `WatchResponse.events`.
 const EVENTS: u32 = 11;
 
+/// The most cold values of a batch that are read at once.
+const LOADED_BYTES_MAX: u64 = 4 << 20;
+
 pub(crate) struct Events {
     /// The fields of each message besides its events.
     response: WatchResponse,
-    events: Bulky<Box<dyn Iterator<Item = WatchEvent> + Send + Sync>>,
+    events: Bulky<Box<dyn Iterator<Item = Result<WatchEvent>> + Send + Sync>>,
+    reads_disk: bool,
     /// The number and the length of the events in each further message.
     messages: std::vec::IntoIter<(usize, usize)>,
     /// The events of the current message that are yet to be encoded.
@@ -40,7 +49,7 @@ pub(crate) type Next = Result<(Encoded, Option<Box<Events>>)>;
 pub(crate) async fn encode(
     call: &Arc<Call>,
     response: WatchResponse,
-    batch: Batch,
+    mut batch: Batch,
     options: WatchOptions,
 ) -> Next {
     let wanted = move |mut event: WatchEvent| {
@@ -54,7 +63,7 @@ pub(crate) async fn encode(
     };
     // The credit that a batch uses up is its approximate size in bytes.
     let length = batch.credit() as usize;
-    if length <= INLINE_BYTES_MAX.min(limit / 4) {
+    if length <= INLINE_BYTES_MAX.min(limit / 4) && !batch.may_read_disk() {
         let mut charge = None;
         if length > UNCHECKED_BYTES_MAX {
             charge =
@@ -69,8 +78,14 @@ pub(crate) async fn encode(
         // The flag `fragment` takes two bytes.
         let limit = limit.saturating_sub(response.encoded_len() + 2);
         let (mut messages, mut last) = (Vec::<(usize, usize)>::new(), None);
-        for event in batch.events().map(wanted) {
-            let length = field_length(last.insert(event).length());
+        // If this fails, so does the loop below, whose error names the file.
+        let _ = batch.load(LOADED_BYTES_MAX);
+        let events_of = move |batch: Batch| {
+            let events = batch.into_events();
+            events.map(move |event| event.map(wanted).map_err(error::unreadable))
+        };
+        for event in events_of(batch.clone()) {
+            let length = field_length(last.insert(event?).length());
             match messages.last_mut() {
                 Some((count, bytes)) if *bytes + length <= limit => {
                     (*count, *bytes) = (*count + 1, *bytes + length)
@@ -82,7 +97,8 @@ pub(crate) async fn encode(
         count(&shared, &batch, events, last.as_ref());
         Ok(Box::new(Events {
             response,
-            events: Bulky::new(Box::new(batch.into_events().map(wanted))),
+            reads_disk: batch.may_read_disk(),
+            events: Bulky::new(Box::new(events_of(batch))),
             messages: messages.into_iter(),
             left: 0,
             pieces: Pieces::default(),
@@ -121,16 +137,11 @@ impl Events {
             let encode = move || self.next_whole(format, INLINE_BYTES_MAX, charge);
             return call.offload(encode).await;
         }
-        let this = &mut *self;
-        let bytes = this.pieces.take(|pieces| {
-            let event = if this.left > 0 {
-                this.events.next()
-            } else {
-                None
-            };
-            this.left = this.left.saturating_sub(1);
-            event.map(|it| pieces.message(EVENTS, &it)).is_some()
-        });
+        let bytes;
+        (bytes, self) = match self.reads_disk {
+            true => call.offload(move || self.next_piece()).await?,
+            false => self.next_piece()?,
+        };
         let mut piece = Encoded::new(bytes.into(), None);
         piece.continues = self.left > 0 || !self.pieces.is_empty();
         let has_more = piece.continues || self.messages.len() > 0;
@@ -138,12 +149,23 @@ impl Events {
         Ok((piece, has_more.then_some(self)))
     }
 
+    fn next_piece(mut self: Box<Self>) -> Result<(Bytes, Box<Self>)> {
+        let (this, mut result) = (&mut *self, Ok(()));
+        let bytes = this.pieces.take(|pieces| {
+            let event = (this.left > 0).then(|| this.events.next()).flatten();
+            this.left = this.left.saturating_sub(1);
+            let event = event.and_then(|it| it.map_err(|error| result = Err(error)).ok());
+            event.map(|it| pieces.message(EVENTS, &it)).is_some()
+        });
+        result.map(|()| (bytes, self))
+    }
+
     /// Encodes the events of the current message as one of their own, up to about `bytes_max`.
     fn next_whole(mut self: Box<Self>, format: Format, bytes_max: usize, charge: Charge) -> Next {
         let (mut events, mut bytes) = (Vec::new(), 0);
         while events.len() < self.left
             && bytes < bytes_max
-            && let Some(event) = self.events.next()
+            && let Some(event) = self.events.next().transpose()?
         {
             bytes += event.length();
             events.push(event);

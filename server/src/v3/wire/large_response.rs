@@ -54,10 +54,13 @@ impl LargeResponse {
         // 32 bytes are an allowance for the content of a `Part::Encoded`.
         this.own_bytes += this.parts.len() * (size_of::<Part>() + 32);
         this.sample = Sample::of(|| {
-            this.parts.iter().flat_map(|part| match part {
-                Part::Encoded(_) => &[],
-                Part::Keys(_, kvs) => kvs.as_slice(),
-            })
+            this.parts
+                .iter()
+                .flat_map(|part| match part {
+                    Part::Encoded(_) => &[],
+                    Part::Keys(_, kvs) => kvs.as_slice(),
+                })
+                .map(|kv| (kv, kv.value.len()))
         });
         Ok(this)
     }

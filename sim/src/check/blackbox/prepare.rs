@@ -279,6 +279,7 @@ impl Builder<'_> {
             Operation::Delete(_) => None,
             Operation::Configure(_)
             | Operation::Publish(_)
+            | Operation::Capacity(_)
             | Operation::Authorize(_)
             | Operation::V3(_)
             | Operation::Guarded { .. } => return,
@@ -347,6 +348,7 @@ impl Builder<'_> {
             },
             Operation::Configure(_)
             | Operation::Publish(_)
+            | Operation::Capacity(_)
             | Operation::Authorize(_)
             | Operation::V3(_)
             | Operation::Guarded { .. } => {
@@ -426,6 +428,7 @@ impl Builder<'_> {
             Refusal::Expired
             | Refusal::TooLong(_)
             | Refusal::AuthChanged
+            | Refusal::Unreadable(_)
             | Refusal::QuotaExceeded { .. }
             | Refusal::Membership(_) => Reason::Invalid,
         }
@@ -636,6 +639,7 @@ impl Builder<'_> {
             Operation::Delete(_)
             | Operation::Configure(_)
             | Operation::Publish(_)
+            | Operation::Capacity(_)
             | Operation::Authorize(_)
             | Operation::V3(_)
             | Operation::Guarded { .. } => Vec::new(),

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use quorate_core::raft::Payload;
 use quorate_core::store::{Action, Event, Operation, Path};
+use quorate_core::store::{Record, Store};
 use quorate_core::{ClusterTime, Index, V2Index};
 
 use crate::check::consistency::state::Origin;
@@ -196,7 +197,7 @@ fn events_match_the_model(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     // Events older than the retained history were applied and evicted in the same step.
     let first = before.next().max(store.oldest());
     for index in first.0..=v2_index.0 {
-        let event = store.event(V2Index(index));
+        let event = event_at(store, V2Index(index));
         let (ledger, model) = (&checks.ledger, &checks.model);
         checks
             .events
@@ -213,8 +214,14 @@ fn events_match_the_model(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
     Events::check_no_later_event(
         node_index,
         v2_index.0,
-        store.event(v2_index.next()).as_ref(),
+        event_at(store, v2_index.next()).as_ref(),
     )
+}
+
+/// The event with all its values, as v2 watches get it.
+fn event_at(store: &Store, index: V2Index) -> Option<Arc<Event>> {
+    let event = store.event(index)?.load(store.source());
+    Record::from(event.expect("the oracle has every value")).to_v2()
 }
 
 #[cfg(test)]

@@ -353,6 +353,7 @@ pub(in crate::check) const fn concerns_directory(operation: &Operation) -> bool 
         Operation::Delete(delete) => matches!(delete.scope, Scope::EmptyDirectory | Scope::Tree),
         Operation::Configure(_)
         | Operation::Publish(_)
+        | Operation::Capacity(_)
         | Operation::Authorize(_)
         | Operation::V3(_)
         | Operation::Guarded { .. } => false,
@@ -454,7 +455,9 @@ fn commands_were_requested(checks: &mut Checks, commit: &Commit) -> Verdict {
             format!("{change:?} shifts the indexes of a cluster that is not new")
         });
     }
-    if matches!(payload, Payload::Command(command) if is_internal(command)) {
+    let is_capacity = |it: &Command| matches!(it.operation, Operation::Capacity(_));
+    if matches!(payload, Payload::Command(command) if is_internal(command) || is_capacity(command))
+    {
         return Ok(());
     }
     if !matches!(payload, Payload::Command(it) if checks.may_close_lost_slice(it)) {

@@ -49,7 +49,7 @@ impl Checks {
         }
         let restored = restore(node_index, store.snapshot())?;
         let [found, reexported] =
-            [store, &restored].map(|it| Vec::from_iter(it.snapshot().into_backup()));
+            [store, &restored].map(|it| Vec::from_iter(records(it.snapshot())));
         ensure(found == reexported, "O1", &[node_index], || {
             format!("the backup {found:?} is restored as {reexported:?}")
         })?;
@@ -91,7 +91,9 @@ impl Checks {
         let mut copy = store.clone();
         copy.finish_backlog();
         let (expected, may_refuse) = (copy.redacted_hash(), copy.lost_slice().is_some());
-        let restored = copy.encode_redacted().map(Store::load);
+        let restored = copy
+            .encode_redacted()
+            .map(|rows| Store::load(rows.map_while(Result::ok)));
         let restored = restored.map(|it| it.map(|store| store.redacted_hash()));
         let is_right = restored == Ok(Ok(expected)) || restored.is_err() && may_refuse;
         ensure(is_right, "O1", &[node_index], || {
@@ -117,7 +119,7 @@ impl Checks {
             .clone()
             .last()
             .map_or(checkpoint, |it| it.id.index.max(checkpoint));
-        store.replay_log(log);
+        store.replay_log(log).expect("the oracle has every value");
         self.check_state("O3", node_index, &store, at, ClusterTime::ZERO)?;
         let (index, revision, clock) = (store.revision().0, store.v3_revision(), store.clock());
         store.skip_lost_writes(Duration::ZERO, Duration::ZERO);
@@ -216,9 +218,13 @@ fn is_same_tree(found: &Tree, expected: &Found, origin: ClusterTime) -> bool {
         && children.all(|(found, expected)| is_same_tree(found, expected, origin))
 }
 
+fn records(snapshot: Snapshot) -> impl Iterator<Item = Record> {
+    (snapshot.into_backup()).map(|record| record.expect("the oracle has every value"))
+}
+
 fn restore(node_index: usize, snapshot: Snapshot) -> Result<Store, Violation> {
     let v2_index = snapshot.revision().0;
-    let records = snapshot.into_backup().map(|record| {
+    let records = records(snapshot).map(|record| {
         let bytes = postcard::to_allocvec(&record).expect("a record encodes");
         postcard::from_bytes::<Record>(&bytes).expect("a record decodes")
     });

@@ -27,11 +27,7 @@ pub(crate) fn check_verification(
         altered.last_mut().expect("pushed").slices.remove(position);
         for wrong in [None, Some(SliceSum::default())] {
             let sum_of = |id| {
-                if id == file.id {
-                    wrong.clone()
-                } else {
-                    sum_of(id)
-                }
+                if id == file.id { wrong } else { sum_of(id) }
             };
             is_correct &= header.verify(store, sum_of).is_err() == file.bytes.is_some();
         }

@@ -148,7 +148,7 @@ impl Checks {
             }
             Output::Watching { header, .. } => self.check_header(now, node_index, *header),
             Output::Persist(write) => self.check_throttled_write(node_index, write, replica),
-            Output::Checkpoint(_) => {
+            Output::Checkpoint(_) | Output::InstallSnapshot { .. } => {
                 self.records[node_index].decisions.throttle.is_checkpointing = true;
                 Ok(())
             }

@@ -143,7 +143,7 @@ pub(in crate::check) fn is_new_data(command: &Command) -> bool {
         Operation::Guarded { write, .. } => {
             matches!(write, GuardedWrite::Put(put) if !is_refresh(put))
         }
-        Operation::Delete(_) | Operation::Publish(_) => false,
+        Operation::Delete(_) | Operation::Publish(_) | Operation::Capacity(_) => false,
         Operation::Put(put) => !is_refresh(put),
         Operation::Append(_)
         | Operation::Configure(_)
@@ -265,7 +265,8 @@ impl Checks {
                 pending.justifications.paced |= *is_pacing;
             }
             pending.justifications.isolated |= cause == Some(Impairment::Isolated);
-            pending.justifications.lagging |= cause == Some(Impairment::Lagging);
+            pending.justifications.lagging |=
+                matches!(cause, Some(Impairment::Lagging | Impairment::ValueLost));
             let is_stalled = replica.impairment() == Some(Impairment::StalledByFullDisk);
             pending.justifications.stalled |= is_stalled;
             pending.justifications.stalled |= record.is_disk_full && !raft.is_leader() && is_behind;
@@ -370,7 +371,10 @@ impl Checks {
             // During an election or a shutdown, the member keeps its last impairment.
             _ if raft.leader().is_none() || record.shutdown_term.is_some() => true,
             Some(Impairment::Isolated) => false,
-            Some(Impairment::Lagging) => is_behind,
+            // Waiting for a cold value delays what it applies.
+            Some(Impairment::Lagging) => {
+                is_behind || replica.store().applied().index < raft.committed()
+            }
             Some(Impairment::StalledByFullDisk) => is_behind && record.is_disk_full,
             Some(Impairment::DiskFull) => record.is_disk_full,
             Some(_) | None => true,

@@ -292,7 +292,7 @@ impl Checks {
         // A member that works in batches may still have events of a large operation queued.
         let may_be_queued = watches.has_work() && replica.policy().removal_step.is_some();
         let is_live = |watch| watches.is_live(watch) && !may_be_queued;
-        let is_replaying = watches.has_work() || is_reading_history;
+        let is_replaying = watches.has_work() || is_reading_history || watches.awaits_values();
         let model = &self.model;
         self.streams
             .check_idle(node_index, v2_index, is_live, is_replaying, model)

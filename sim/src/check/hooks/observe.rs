@@ -24,7 +24,9 @@ impl Checks {
         let leader_term = raft.is_leader().then_some(raft.hard_state().term);
         let previous_leader_term = std::mem::replace(&mut record.leader_term, leader_term);
         let installed_snapshot = self.logs.is_replaced(node_index, raft.log_start());
-        if installed_snapshot {
+        let was_switching =
+            std::mem::replace(&mut record.is_switching, replica.is_switching_tables());
+        if installed_snapshot || record.is_switching && !was_switching {
             record.just_installed = true;
             record.has_installed_snapshot = true;
             record.retained_history = RetainedHistory::default();

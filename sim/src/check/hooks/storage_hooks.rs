@@ -100,6 +100,11 @@ impl Checks {
         closed.try_for_each(|closed| maintenance::check_closed_slice(node_index, closed))
     }
 
+    /// Records that a snapshot is installed in place of a checkpoint.
+    pub(crate) fn on_switch_start(&mut self, node_index: usize) {
+        self.records[node_index].maintenance.on_checkpoint_start();
+    }
+
     /// Records that a received snapshot durably replaced the tables, before the WAL records it.
     pub(crate) fn on_snapshot_installed(&mut self, node_index: usize, last: LogId) {
         self.durability

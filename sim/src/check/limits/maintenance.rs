@@ -162,9 +162,9 @@ pub(crate) fn check_closed_slice(node_index: usize, closed: &ClosedSlice) -> Ver
 
 fn has_correct_metadata(closed: &ClosedSlice) -> bool {
     let (info, events) = (&closed.info, &closed.events);
-    let bytes = events
-        .iter()
-        .map(|event| (RowKey::Event(event.id()).encode().len() + event.encode().len()) as u64);
+    let bytes = events.iter().map(|event| {
+        (RowKey::Event(event.id()).encode().len() + event.split().joined_bytes()) as u64
+    });
     info.describes(events)
         && info.bytes == bytes.sum::<u64>()
         && events.last().is_some_and(|last| last.event().at == info.at)

@@ -116,6 +116,7 @@ pub(crate) fn may_refuse(queues: &Queues, bytes: usize, config: &Config) -> bool
     queues.writes >= config.proposals_max - config.proposals_max / 4
         || is_over(queues.forwarded_bytes)
         || is_over(queues.uncommitted_bytes)
+        || is_over(queues.reading_bytes)
 }
 
 /// B1: `node_index` refuses a write as busy only if that is necessary.
@@ -319,6 +320,7 @@ mod tests {
         let full = Queues {
             writes: 3,
             forwarded_bytes: 2_000 + WRITE_BYTES,
+            reading_bytes: 0,
             reads: 4,
             watches: 5,
             unanswered: 0,

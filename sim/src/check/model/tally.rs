@@ -74,6 +74,7 @@ impl OperationCounts {
             },
             Operation::Configure(_)
             | Operation::Publish(_)
+            | Operation::Capacity(_)
             | Operation::Authorize(_)
             | Operation::V3(_) => return,
             Operation::Guarded { write, .. } => return self.add(&write.to_operation(), refused),

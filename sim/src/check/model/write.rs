@@ -38,6 +38,7 @@ impl Model {
                 }
                 Ok(CommandResult::Done)
             }
+            Operation::Capacity(_) => Ok(CommandResult::Done),
             Operation::Authorize(edits) => {
                 self.authorize(edits);
                 Ok(CommandResult::Done)

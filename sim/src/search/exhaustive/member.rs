@@ -321,7 +321,7 @@ impl Member {
                 // An error of the store, such as a missing key, also counts as an answer.
                 let is_served = matches!(result, Ok(_) | Err(RequestError::Store { .. }));
                 outcome.answered |= u64::from(is_served) << request.0;
-                let result = result.map(Reply::into_response);
+                let result = result.and_then(Reply::into_response);
                 let is_refused = is_refusal(&result);
                 let Checks {
                     witness,

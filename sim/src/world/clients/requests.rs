@@ -388,7 +388,7 @@ impl Simulation {
                 // The checkers need a member's replies in the order in which it produced them.
                 let invocation = caller.attempt().request();
                 if invocation.v3().is_none() || !Access::of(invocation).is_read() {
-                    let result = Ok(reply.clone().into_response());
+                    let result = reply.clone().into_response();
                     self.checks
                         .on_response(self.ctx.now, node_index, request, &result, None)?;
                 }
@@ -444,7 +444,9 @@ impl Simulation {
             }) => Some(outcome.clone()),
             Ok(_) | Err(_) => None,
         };
-        let mut result = result.map(Reply::into_response);
+        let (mut result, reads) =
+            (self.storages.oracle).on_disk(|| result.and_then(Reply::into_response));
+        self.storages.check_reads(node_index, &reads)?;
         let process = self.nodes[node_index].running();
         let (operation, number) = (attempt.operation, attempt.id().number);
         let is_read = Access::of(attempt.request()).is_read();
@@ -452,6 +454,10 @@ impl Simulation {
             (is_read && result == Err(RequestError::Busy)).then(|| process.queued_reads());
         // A v3 call fails as "not capable" if the cluster has not yet activated what it needs.
         let (mut is_capable, mut is_v3_read, mut v3) = (true, false, None);
+        let mut is_unreadable = matches!(
+            &result,
+            Err(RequestError::Store { error, .. }) if matches!(error.reason, Refusal::Unreadable(_))
+        );
         if let (Some(call), Ok(response)) = (attempt.request().v3(), &result) {
             let response = self.complete_v3(
                 node_index,
@@ -464,6 +470,7 @@ impl Simulation {
             let (_, reply) = v3.insert(response);
             is_capable = *reply != Err(v3::Error::NotCapable);
             is_v3_read = is_read;
+            is_unreadable = *reply == Err(v3::Error::Unreadable);
         }
         // This checker would mistake "not capable" errors and v3 reads for acknowledged writes.
         // Deferred replies were checked in `on_reply`.
@@ -471,7 +478,7 @@ impl Simulation {
             self.checks
                 .on_response(self.ctx.now, node_index, request, &result, queued_reads)?;
         }
-        if !is_capable || quota::is_exceeded(&result) {
+        if !is_capable || is_unreadable || quota::is_exceeded(&result) {
             // From here on it counts like any write that was refused before reaching the log.
             result = Err(RequestError::Busy);
         }

@@ -95,7 +95,7 @@ impl Simulation {
             is_lost,
         } = self
             .storages
-            .evaluate_outcome(&self.ctx, &mut self.checks, node_index, outcome);
+            .evaluate_outcome(&self.ctx, &mut self.checks, node_index, outcome)?;
         if let Some(view) = view {
             let replica = &mut self.nodes[node_index].running_mut().replica;
             replica.handle_input(local, Input::CacheView(Box::new(view)));

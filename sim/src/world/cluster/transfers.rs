@@ -279,7 +279,9 @@ impl SnapshotIo<'_> {
 
     fn deliver_header(&mut self, number: u64) -> Verdict {
         let transfer = self.transfers.get_mut(number);
-        let (to, header) = (transfer.to, transfer.source.header().clone());
+        let frame = encode_snapshot(&SnapshotFrame::of_header(transfer.source.header().clone()));
+        let header = decode_snapshot(&frame).expect("just encoded").into_header();
+        let (to, header) = (transfer.to, header.expect("it is a header"));
         transfer.receiver = self.nodes[to].incarnation;
         let hit = self.storages.hit_slices_in(transfer.from, &header);
         let reply = self.offer_to_storage(to, &header, &hit)?;
@@ -334,6 +336,12 @@ impl SnapshotIo<'_> {
             return Ok(());
         };
         let bytes = encode_snapshot(&frame);
+        // A scenario's transfer must take as long as it has prescribed.
+        if self.heal.is_none() {
+            transfer
+                .sender
+                .on_log_writes(now, transfer.source.log_writes());
+        }
         let due = transfer.sender.schedule_frame(now, bytes.len());
         transfer.stream = Stream::Sending(decode_snapshot(&bytes).expect("just encoded"));
         self.transmit_frame(number, due.since(now));

@@ -26,6 +26,8 @@ pub(crate) enum Scheduled {
     ScenarioStep,
     Session(SessionEvent),
     Storage(StorageEvent),
+    /// The end of a read of cold values: the node, and its incarnation and the number of the read.
+    ValueRead(usize, (u64, u64)),
 }
 
 impl From<Event> for Scheduled {
@@ -47,6 +49,7 @@ impl Ranked for Scheduled {
             Self::CheckpointProgress(_) => (133, 0),
             Self::Session(_) => (140, 0),
             Self::Storage(_) => (141, 0),
+            Self::ValueRead(..) => (142, 0),
         }
     }
 }

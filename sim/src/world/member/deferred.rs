@@ -15,6 +15,7 @@ use crate::world::event_loop::context::Context;
 use crate::world::event_loop::streams;
 use crate::world::member::node::PendingRequest;
 use crate::world::member::nodes::Nodes;
+use crate::world::storage::Storages;
 
 #[derive(Debug)]
 pub(crate) struct DeferredReply {
@@ -28,6 +29,7 @@ pub(crate) struct DeferredReply {
 #[derive(Debug)]
 pub(crate) struct Backup {
     node_index: usize,
+    incarnation: u64,
     snapshot: Snapshot,
 }
 
@@ -36,6 +38,7 @@ pub(in crate::world) fn is_deferred(reply: &Reply) -> bool {
     match &reply.body {
         ReplyBody::V3(outcome) => !outcome.is_cheap(),
         ReplyBody::Found { children, .. } => children.is_some(),
+        ReplyBody::Cold(_) => true,
         _ => false,
     }
 }
@@ -75,6 +78,7 @@ impl Backup {
             checks.check_image(node_index, store)?;
             let backup = Self {
                 node_index,
+                incarnation: nodes[node_index].incarnation,
                 snapshot: store.snapshot(),
             };
             let delay = draw.duration_around(ctx.timeout_max());
@@ -83,7 +87,17 @@ impl Backup {
         Ok(())
     }
 
-    pub(in crate::world) fn restore(self, checks: &mut Checks) -> Verdict {
+    pub(in crate::world) fn restore(
+        self,
+        nodes: &Nodes,
+        storages: &Storages,
+        checks: &mut Checks,
+    ) -> Verdict {
+        if nodes.is_current_process(self.node_index, self.incarnation) {
+            let (_, reads) =
+                (storages.oracle).on_disk(|| self.snapshot.clone().into_backup().count());
+            storages.check_reads(self.node_index, &reads)?;
+        }
         checks.check_backup(self.node_index, self.snapshot)
     }
 }

@@ -121,8 +121,11 @@ impl Simulation {
         let mut draw = self.ctx.draw_at(Purpose::DiskCorruption, node_index, count);
         let site = (Place::Node(node_index), count);
         let fails = self.ctx.injects(Fault::READ_ERROR, 30, site, &mut draw);
-        let response = self.storages.read_history(node_index, slice);
-        if fails || response.is_lost() && self.storages.is_slice_hit(node_index, slice) {
+        let (response, reads) = self.storages.read_history(node_index, slice);
+        let lacks_values = reads.has_failed() && self.storages.excuses(node_index, &reads);
+        if fails
+            || response.is_lost() && (lacks_values || self.storages.is_slice_hit(node_index, slice))
+        {
             self.checks.on_history_unreadable(node_index);
         }
         let events = Err(HistoryLost);

@@ -284,7 +284,10 @@ impl Simulation {
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "`Output` is non-exhaustive")]
-    fn handle_output(&mut self, node_index: usize, output: Output) -> Verdict {
+    fn handle_output(&mut self, node_index: usize, mut output: Output) -> Verdict {
+        if let Output::WatchUpdate(notification) = &mut output {
+            self.load_events(node_index, notification)?;
+        }
         self.ctx.log(&[node_index], || {
             trace::log::output_line(node_index, &output)
         });
@@ -347,7 +350,7 @@ impl Simulation {
                         &mut self.checks,
                         node_index,
                         &pending,
-                        &result.map(Reply::into_response),
+                        &result.and_then(Reply::into_response),
                     ),
                     None => self.on_reply(node_index, request, result),
                 }

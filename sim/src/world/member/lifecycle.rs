@@ -339,6 +339,8 @@ impl Simulation {
         if process.is_some_and(|process| process.stopping) {
             self.restart(node_index);
         }
+        self.restore_lost_values(node_index);
+        self.hasten_value_reads(node_index);
         if let Some(process) = self.nodes[node_index].process_mut() {
             process.disarm_crashes();
         }

@@ -23,6 +23,7 @@ const QUOTA: u64 = 2;
 /// The link to peer `n` uses `ROUND_TRIP + n`.
 const ROUND_TRIP: u64 = 3;
 const PRIORITY: u64 = 1 << 8;
+const VALUES: u64 = 1 << 9;
 
 #[derive(Clone, Copy, Debug)]
 pub(in crate::world) struct MemberPolicy {
@@ -72,7 +73,22 @@ impl MemberPolicy {
                 lower_limits(&mut policy, &ctx.options.config, &mut lowering);
             }
         }
+        self.choose_residency(&mut policy);
         policy
+    }
+
+    /// A run's values are far smaller than production's large ones, and its data fits in any
+    /// memory. So each member has sizes of its own, and they evict differently.
+    fn choose_residency(self, policy: &mut Policy) {
+        let (mut draw, sizes) = (self.draw(VALUES), &mut policy.thresholds);
+        maybe_lower(&mut draw, 80, &mut sizes.large_value_bytes, &[1, 1, 4, 16]);
+        maybe_lower(&mut draw, 60, &mut sizes.value_batch_max, &[1, 2, 8]);
+        maybe_lower(&mut draw, 70, &mut sizes.detached_keys_min, &[1, 2, 4]);
+        if draw.percent(70) {
+            let memory = policy.memory.get_or_insert(MemoryLimit::new(u64::MAX, 0));
+            memory.cache_bytes_max = Some(*draw.pick(&[0, 2_000, 4_000, 8_000]));
+        }
+        policy.disk_bytes = draw.percent(30).then_some(1 << 40);
     }
 
     /// Not in the initial policy: it is set for selected writes, and passed to the quota alarm.

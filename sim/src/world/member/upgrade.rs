@@ -15,6 +15,7 @@ use quorate_core::membership::{
     ClusterFormat, ClusterOptions, ClusterSecret, Membership, MembershipMessage,
 };
 use quorate_core::raft::{MessageBody, Payload};
+use quorate_core::store::Operation;
 
 use crate::check::v3::request::call_in;
 use crate::check::{Verdict, Violation, ensure};
@@ -205,6 +206,9 @@ fn format_of(body: &MessageBody) -> ClusterFormat {
     if let MessageBody::Append { entries, .. } = body {
         let formats = entries.iter().filter_map(|entry| match &entry.payload {
             Payload::Membership(membership) => Some(membership.format()),
+            Payload::Command(it) if matches!(it.operation, Operation::Capacity(_)) => {
+                Some(ClusterFormat::V6)
+            }
             Payload::Command(command) => call_in(command).map(|_| ClusterFormat::V3),
             Payload::Empty
             | Payload::Expire { .. }
@@ -212,6 +216,9 @@ fn format_of(body: &MessageBody) -> ClusterFormat {
             | Payload::Renew { .. } => None,
         });
         return formats.max().unwrap_or(ClusterFormat::V1);
+    }
+    if let MessageBody::Membership(MembershipMessage::NeedsSnapshot { .. }) = body {
+        return ClusterFormat::V6;
     }
     if let MessageBody::Membership(MembershipMessage::Synced { .. }) = body {
         return ClusterFormat::V5;

@@ -495,7 +495,7 @@ impl CoverageTracker {
             Output::Reply { request, result } => {
                 let caller = process.requests.get(request);
                 let is_write = caller.is_some_and(PendingRequest::is_write);
-                let result = result.clone().map(Reply::into_response);
+                let result = result.clone().and_then(Reply::into_response);
                 self.on_reply((node_index, incarnation), *request, is_write, &result, term);
             }
             Output::Watching { watch, .. } => {

@@ -75,7 +75,7 @@ impl Tasks<'_> {
         };
         self.checks
             .on_session_response(attempt.node_index(), request);
-        let result = result.clone().map(Reply::into_response);
+        let result = result.clone().and_then(Reply::into_response);
         self.wake_with_response(attempt.operation, Submission { result, v3 });
         Some(verdict)
     }

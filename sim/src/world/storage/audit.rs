@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use quorate_core::raft::Entry;
-use quorate_core::store::{Event, Row, RowKey, SliceId, Store, Value};
+use quorate_core::store::{Event, Row, RowKey, SliceEvents, SliceId, Store, Unreadable, Value};
 use quorate_core::wal::slice;
 use quorate_core::{Index, NodeId, RecoveredState};
 use quorate_storage::error::StartError;
@@ -73,12 +73,13 @@ impl Storages {
     ) -> Result<Recovered, Violation> {
         let (storage, mut volume) = (&self[node_index], files.copy());
         volume.end_process(draw);
-        self.undo_fatal_damage(node_index, &volume, &storage.damage)?;
+        self.undo_fatal_damage(node_index, &volume, &storage.damage, false)?;
         let (state, files) = self.recover_from(node_index, &volume, 0).map_err(|error| {
             let description = format!("n{node_index} could not start after a power cut: {error}");
             Violation::new("R11", &[node_index], description)
         })?;
         self.check_losses(node_index, &volume, &state.store, &files)?;
+        self.lacks_values(node_index, &state.store)?;
         let links = Links {
             send: Box::new(drop),
             metrics: Arc::new(Metrics::registered(&mut Registry::default())),
@@ -155,9 +156,9 @@ impl Storages {
         })?;
         let applied = intact.state.store.applied().index;
         state.entries.retain(|entry| entry.id.index <= applied);
-        state.store.replay_log(&state.entries);
+        let replayed = state.store.replay_log(&state.entries);
         ensure(
-            state.store.applied().index == applied,
+            replayed.is_ok() && state.store.applied().index == applied,
             "F5",
             &[node_index],
             || format!("n{node_index} starts without its tables, but its log lacks {applied}"),
@@ -247,18 +248,19 @@ impl Storages {
         let (older, newest) = storage.damage.split_at(storage.damage.len() - 1);
         let volume = storage.files.copy();
         older.iter().for_each(|it| it.undo(&volume));
-        self.undo_fatal_damage(node_index, &volume, newest)
+        self.undo_fatal_damage(node_index, &volume, newest, false)
             .map(drop)
     }
 
     /// Tries a start on a copy of `volume`. If that gives no usable store, undoes the `damage` as
     /// an operator would, and checks that it justifies the failure (F6). Returns whether the first
-    /// start dropped history.
+    /// start dropped history. A store that lacks values is usable only if it `may_lack_values`.
     pub(super) fn undo_fatal_damage(
         &self,
         node_index: usize,
         volume: &SimFileSystem,
         damage: &[Damage],
+        may_lack_values: bool,
     ) -> Result<bool, Violation> {
         if damage.is_empty() {
             return Ok(false);
@@ -268,6 +270,9 @@ impl Storages {
         let tried = match self.recover_from(node_index, &copy, 0) {
             Ok((state, files)) if state.store.applied().index > Index(0) => {
                 self.check_losses(node_index, &copy, &state.store, &files)?;
+                if self.lacks_values(node_index, &state.store)? && !may_lack_values {
+                    damage.iter().for_each(|it| it.undo(volume));
+                }
                 return Ok(files.lost_slices > 0);
             }
             tried => tried.map(|(state, _)| state.store),
@@ -307,7 +312,15 @@ impl Storages {
                 continue;
             }
             is_past_evicted = true;
-            let read = history::read(files, info.id).map(|events| info.describes(&events));
+            let (source, events) = (copy.state.store.source(), history::read(files, info.id));
+            let load = |events: SliceEvents| {
+                let events = events.iter().map(|it| Ok(it.load(source)?.into()));
+                events
+                    .collect::<Result<Vec<_>, Unreadable>>()
+                    .map_err(|error| error.0)
+            };
+            let (events, _) = self.oracle.on_disk(|| events.and_then(load));
+            let read = events.map(|events| info.describes(&events));
             ensure(
                 read == Ok(true) || read.is_err() && !must_be_known && is_hit(),
                 "F5",
@@ -323,7 +336,8 @@ impl Storages {
         let store = &copy.state.store;
         let mut needed = BTreeSet::from_iter(rows(store).flat_map(|(row, _)| written_at(&row)));
         // The store lacks the events of a lost slice, and a corrupt slice cannot be read.
-        needed.extend(values_of_open_slice(&copy.files));
+        // A value that a later write has kept also keeps its ID.
+        needed.extend((copy.files.tables.rows().flatten()).flat_map(|it| values_of_row(&it.1)));
         let hits = self[node_index].hits();
         for info in store.slices() {
             needed.extend(values_of_stored_slice(&copy.volume, info.id));
@@ -665,7 +679,7 @@ fn written_at(row: &Row) -> Vec<u64> {
     }
 }
 
-fn nodes_written_at(event: &Event) -> Vec<u64> {
+fn nodes_written_at<V>(event: &Event<V>) -> Vec<u64> {
     let nodes = [Some(&event.node), event.previous.as_ref()];
     nodes
         .into_iter()

@@ -202,6 +202,9 @@ impl Storages {
             Harm::Truncate(length) => (Some(Arc::new(intact[..length].to_vec())), None),
             Harm::Delete => (None, None),
         };
+        if FileKind::of(&path) == FileKind::Values && ctx.is_fault_phase() {
+            self.victim.get_or_insert(node_index);
+        }
         let storage = &mut self[node_index];
         storage.hits.add(&path, &intact, offset);
         storage.hits.add_slices_of_values(&storage.files);

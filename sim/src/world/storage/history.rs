@@ -3,12 +3,12 @@
 use std::cell::Cell;
 
 use quorate_core::store::v3::{Error, KeyRange, Outcome, Reply, View};
-use quorate_core::store::{HistoryLost, HistoryResponse, Outline, SliceId, SliceReader, Value};
+use quorate_core::store::{HistoryLost, HistoryResponse, SliceEvents, SliceId, SliceReader};
 use quorate_storage::history;
 
 use super::Storages;
-use super::hits::Reference;
-use crate::check::Checks;
+use super::values::DiskReads;
+use crate::check::{Checks, Violation};
 use crate::marks::Mark;
 use crate::rng::Purpose;
 use crate::world::event_loop::context::Context;
@@ -31,10 +31,7 @@ struct Observed<R> {
 struct Usage {
     has_read: bool,
     has_skipped: bool,
-    has_resolved: bool,
     failed_slice: Option<SliceId>,
-    /// The values of which one could not be read, each with the slice that refers to it.
-    failed_values: Vec<(Reference, SliceId)>,
 }
 
 impl<R: SliceReader> SliceReader for Observed<R> {
@@ -55,16 +52,9 @@ impl<R: SliceReader> SliceReader for Observed<R> {
         may_change
     }
 
-    fn outline(&mut self, slice: SliceId) -> Result<Outline, HistoryLost> {
+    fn events(&mut self, slice: SliceId) -> Result<SliceEvents, HistoryLost> {
         self.usage.has_read = true;
-        (self.reader.outline(slice)).inspect_err(|_| self.usage.failed_slice = Some(slice))
-    }
-
-    fn resolve(&mut self, locators: &mut [&mut Value]) -> Result<(), HistoryLost> {
-        self.usage.has_resolved |= !locators.is_empty();
-        let decode = |locator: &&mut Value| postcard::from_bytes(locator).expect("it is a locator");
-        let wanted = locators.iter().map(decode).collect();
-        (self.reader.resolve(locators)).inspect_err(|_| self.usage.failed_values = wanted)
+        (self.reader.events(slice)).inspect_err(|_| self.usage.failed_slice = Some(slice))
     }
 }
 
@@ -75,7 +65,7 @@ impl Storages {
         checks: &mut Checks,
         node_index: usize,
         outcome: Outcome,
-    ) -> Evaluated {
+    ) -> Result<Evaluated, Violation> {
         let files = &self[node_index].running().shared.history;
         let mut draw = ctx.draw(Purpose::Checkpoint, ABANDON_STREAM, ctx.now.0);
         // A client that gives up after a few reads leaves the replica a partial view to cache.
@@ -91,24 +81,27 @@ impl Storages {
             reader: files.reader(&|| true),
             usage: Usage::default(),
         };
-        let (reply, view) = outcome.evaluate_from(&|| true, &mut reader);
+        let evaluate = || outcome.evaluate_from(&|| true, &mut reader);
+        let ((reply, view), reads) = self.oracle.on_disk(evaluate);
         let (usage, view) = (reader.usage, abandoned.unwrap_or(view));
         let marks = &mut checks.model.marks;
         marks.add_if(usage.has_read, Mark::ColdRead);
         marks.add_if(usage.has_skipped, Mark::SliceSkipped);
-        marks.add_if(usage.has_resolved, Mark::ValueResolved);
+        marks.add_if(reads.count > 0, Mark::ValueResolved);
         let storage = &self[node_index];
+        // Retention may have taken a value of the past, which the checker of the reply knows.
+        if reply != Err(Error::Compacted) {
+            self.check_reads(node_index, &reads)?;
+        }
         let is_lost = usage
             .failed_slice
             .is_some_and(|id| storage.is_slice_hit(id))
-            || usage.failed_values.iter().any(|((index, ..), slice)| {
-                storage.hits().values.contains(index) || storage.is_slice_hit(*slice)
-            });
-        Evaluated {
+            || reads.has_failed() && self.excuses(node_index, &reads);
+        Ok(Evaluated {
             reply,
             view,
             is_lost,
-        }
+        })
     }
 
     pub(in crate::world) fn is_slice_hit(&self, node_index: usize, slice: SliceId) -> bool {
@@ -119,9 +112,13 @@ impl Storages {
         &mut self,
         node_index: usize,
         slice: SliceId,
-    ) -> HistoryResponse {
+    ) -> (HistoryResponse, DiskReads) {
         let running = self[node_index].running_mut();
         let request = running.history_requests.remove(&slice);
-        history::serve(&running.shared.history, request.expect("it was requested"))
+        let (request, files) = (
+            request.expect("it was requested"),
+            &self[node_index].running().shared.history,
+        );
+        self.oracle.on_disk(|| history::serve(files, request))
     }
 }

@@ -1,13 +1,14 @@
 //! Steps the WAL writer, the checkpointer and its collections, and delivers what they report.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_core::Write;
 use quorate_core::replica::{Input, Output};
-use quorate_core::store::{Changes, Store, Value};
+use quorate_core::store::{Changes, SliceId, Store, Value};
 use quorate_core::wal::LogPurge;
+use quorate_core::{LogId, Write};
 use quorate_storage::rows::Bytes;
 use quorate_storage::shared::{CheckpointMail, LogMail, Report};
 
@@ -157,6 +158,7 @@ impl Simulation {
 
     pub(in crate::world) fn queue_checkpoint(&mut self, node_index: usize, changes: Changes) {
         let applied = changes.applied.index;
+        self.storages.oracle.learn(&changes);
         let mail = CheckpointMail::Write(Box::new(changes.clone()));
         self.storages[node_index]
             .running_mut()
@@ -313,6 +315,11 @@ impl Simulation {
             self.start_wal_job(node_index)?;
             self.request_poll(node_index)?;
         }
+        if self.nodes.is_current_process(node_index, incarnation)
+            && self.storages[node_index].running().has_lost_values
+        {
+            self.restore_lost_values(node_index);
+        }
         Ok(())
     }
 
@@ -356,12 +363,11 @@ impl Simulation {
                     // A received snapshot replaces the checkpoint.
                     if let CheckpointMail::Replace(installed) = &mail {
                         let slices = installed.summary.slices().iter().map(|it| it.id);
-                        self.nodes[node_index].tables.slices = slices.collect();
-                        self.nodes[node_index].tables.applied = installed.summary.last();
-                        let running = self.storages[node_index].running_mut();
-                        (running.has_refused_snapshot, running.purge) = (false, None);
-                        running.installed_snapshots += 1;
-                        self.on_installed(node_index, installed.summary.last());
+                        self.on_tables_replaced(
+                            node_index,
+                            installed.summary.last(),
+                            slices.collect(),
+                        );
                     }
                     self.mail_checkpointer(node_index, mail);
                 }
@@ -401,6 +407,23 @@ impl Simulation {
                 self.checks
                     .on_log_rotated(node_index, *last, self.ctx.limits.segment_bytes);
             }
+            Input::Checkpointed { applied } if node.running().replica.is_switching_tables() => {
+                let slices = self.storages[node_index]
+                    .running()
+                    .workers
+                    .checkpoints
+                    .slices();
+                self.on_tables_replaced(
+                    node_index,
+                    *applied,
+                    slices.iter().map(|it| it.id).collect(),
+                );
+                self.checks.model.marks.add(Mark::RepairedBySnapshot);
+                return self.auditor().maybe_audit(node_index, 100);
+            }
+            Input::ValuesLost(is_lost) => {
+                self.storages[node_index].running_mut().has_lost_values = *is_lost
+            }
             Input::Checkpointed { applied } => {
                 let written = node.running_mut().checkpoint.take();
                 let slices = written.iter().flat_map(|it| &it.changes.slices);
@@ -425,6 +448,16 @@ impl Simulation {
         Ok(())
     }
 
+    fn on_tables_replaced(&mut self, node_index: usize, last: LogId, slices: BTreeSet<SliceId>) {
+        self.nodes[node_index].tables.slices = slices;
+        self.nodes[node_index].tables.applied = last;
+        let running = self.storages[node_index].running_mut();
+        (running.has_refused_snapshot, running.purge) = (false, None);
+        running.has_lost_values = false;
+        running.installed_snapshots += 1;
+        self.on_installed(node_index, last);
+    }
+
     pub(in crate::world) fn on_install_submitted(&mut self, node_index: usize) {
         self.storages[node_index].running_mut().has_snapshot = false;
         self.nodes[node_index].running_mut().hide_outcomes();
@@ -438,7 +471,10 @@ impl Simulation {
         node_index: usize,
         output: Output,
     ) -> Result<Option<Output>, Violation> {
-        if matches!(output, Output::Persist(_) | Output::Checkpoint(_)) {
+        if matches!(
+            output,
+            Output::Persist(_) | Output::Checkpoint(_) | Output::InstallSnapshot { .. }
+        ) {
             let replica = self.nodes.replica(node_index);
             let shared = &self.storages[node_index].running().shared;
             shared.format_gate.require(replica.required_format());
@@ -463,7 +499,18 @@ impl Simulation {
                 self.storages[node_index].running_mut().has_snapshot = false;
                 CheckpointMail::Discard(last)
             }
+            Output::ReadValues(request) => {
+                self.start_value_read(node_index, request);
+                return Ok(None);
+            }
+            Output::InstallSnapshot { last } => {
+                self.storages[node_index].running_mut().has_snapshot = false;
+                self.nodes[node_index].running_mut().hide_outcomes();
+                self.checks.on_switch_start(node_index);
+                CheckpointMail::Install(last)
+            }
             Output::PurgeTables { index } => {
+                self.storages[node_index].running_mut().has_purged = true;
                 if self.checks.is_enabled() {
                     self.storages.note_purge_start(node_index)?;
                 }

@@ -24,7 +24,7 @@ pub(super) fn check_key_scan(node_index: usize, store: &Store, files: &SliceFile
     for (key, row) in store.encode() {
         if let Some(Row::Event(event)) = RowKey::decode(&key).and_then(|it| Row::decode(&it, &row))
         {
-            events.push(event.into());
+            events.push((*event).clone().into());
         }
     }
     for prefix in ["", "/a", "/foo/"].map(str::as_bytes) {

@@ -15,6 +15,7 @@ mod repair;
 mod replay;
 mod snapshots;
 mod space;
+mod values;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Deref, DerefMut};
@@ -22,6 +23,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use quorate_core::replica::ValueRequest;
 use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_core::start::{self, Facts, Stage};
 use quorate_core::store::backup::{self, Record};
@@ -67,6 +69,10 @@ pub(super) struct Storages {
     volumes: Vec<Storage>,
     /// The node that has lost a file that it needs for a start.
     pub(super) unrepaired: Option<usize>,
+    /// The one node that is left to repair lost values with a snapshot. If all had lost some, none
+    /// could send one, so the operator restores the files of the others.
+    victim: Option<usize>,
+    pub(super) oracle: values::Oracle,
     bootstrap: BootstrapRecord,
     limits: WalLimits,
     ids: Vec<NodeId>,
@@ -117,7 +123,12 @@ struct Running {
     /// Whether a received snapshot has failed verification since the last installation.
     has_refused_snapshot: bool,
     purge: Option<audit::PurgeStart>,
+    has_purged: bool,
     history_requests: BTreeMap<SliceId, HistoryRequest>,
+    /// The requests in flight, by incarnation and number.
+    value_reads: BTreeMap<(u64, u64), ValueRequest>,
+    value_read_count: u64,
+    has_lost_values: bool,
 }
 
 pub(super) enum Recovery {
@@ -209,6 +220,8 @@ impl Storages {
         Self {
             volumes: (0..ids.len()).map(format).collect(),
             unrepaired: None,
+            victim: None,
+            oracle: values::Oracle::default(),
             bootstrap: bootstrap.clone(),
             limits: wal,
             ids: ids.to_vec(),
@@ -235,7 +248,9 @@ impl Storages {
             return Err(StartError::io("start on", layout.path(), cause));
         }
         let (bootstrap, id) = (self.bootstrap.clone(), self.ids[node_index]);
-        recovery::recover(&layout, self.limits, bootstrap, id, seed)
+        let (mut state, files) = recovery::recover(&layout, self.limits, bootstrap, id, seed)?;
+        self.oracle.attach(&mut state.store);
+        Ok((state, files))
     }
 
     pub(super) fn recovered_log_bytes(&self, node_index: usize) -> u64 {
@@ -281,7 +296,13 @@ impl Storages {
         }
         if !self[node_index].damage.is_empty() {
             let storage = &self[node_index];
-            let has_lost = self.undo_fatal_damage(node_index, &storage.files, &storage.damage)?;
+            let may_lack_values = self.victim == Some(node_index) && ctx.is_fault_phase();
+            let has_lost = self.undo_fatal_damage(
+                node_index,
+                &storage.files,
+                &storage.damage,
+                may_lack_values,
+            )?;
             checks.cover_if(has_lost, Mark::StartedWithoutHistory);
         }
         let full = std::io::ErrorKind::StorageFull;
@@ -385,7 +406,11 @@ impl Storages {
             has_snapshot: false,
             has_refused_snapshot: false,
             purge: None,
+            has_purged: false,
             history_requests: BTreeMap::new(),
+            value_reads: BTreeMap::new(),
+            value_read_count: 0,
+            has_lost_values: false,
         });
     }
 
@@ -498,7 +523,6 @@ fn limits(options: &Options, seed: Seed, draw: &mut Draw) -> Limits {
         cached_runs_max: *draw.pick(&[1, usual.cached_runs_max]),
         collection_batch_bytes: *draw.pick(&[1, 2_000, usual.collection_batch_bytes]),
         step_rows: *draw.pick(&[4, 16, 64, usual.step_rows]),
-        read_batch_values: *draw.pick(&[1, 3, usual.read_batch_values]),
         backup_page_bytes: *draw.pick(&[2_000, usual.backup_page_bytes]),
         pack_step_bytes: *draw.pick(&[2_000, usual.pack_step_bytes]),
         prefill_bytes_min: *draw.pick(&[1, usual.prefill_bytes_min]),

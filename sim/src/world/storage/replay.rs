@@ -2,7 +2,7 @@
 //! verification would have noticed a difference (H3).
 
 use quorate_core::snapshot::{CheckpointReader, Framer, Part, SnapshotFrame, SnapshotReply};
-use quorate_core::store::{SliceId, SliceSum, Store, Value};
+use quorate_core::store::{SliceId, SliceSum, Store, Value, ValueId, ValueRef};
 use quorate_core::wal::{Files as _, MemoryFiles, slice};
 
 use super::Receiving;
@@ -19,7 +19,7 @@ impl Receiving {
     fn slice(&self, wanted: SliceId) -> Vec<u8> {
         let pieces = self.parts.iter().filter_map(|part| match part {
             Part::Slice { id, bytes, .. } => (*id == wanted).then_some(&bytes[..]),
-            Part::Rows(_) | Part::End => None,
+            Part::Values(_) | Part::Rows(_) | Part::End => None,
         });
         Vec::from_iter(pieces).concat()
     }
@@ -37,12 +37,30 @@ impl Receiving {
             let allocated = files.allocate(&name, bytes.len() as u64);
             (allocated.and(files.write_at(&name, 0, &bytes))).expect("memory has space");
         }
-        let sum_of = |id| slice::read(&files, id).ok().map(SliceSum::of);
+        let sum_of = |id| {
+            let mut records = slice::read(&files, id).ok()?;
+            // A packed slice begins with a header.
+            records.retain(|record| !record.starts_with(&[0x81, 0]));
+            SliceSum::of(records.iter().map(|record| self.unpack(record)))
+        };
         check_verification(node_index, &header, store, sum_of)
     }
 }
 
 impl CheckpointReader for &Receiving {
+    fn next_values(
+        &mut self,
+        after: Option<ValueId>,
+        _: &[u32],
+        _: usize,
+    ) -> Result<Vec<(ValueRef, Value)>, String> {
+        Ok(self
+            .values()
+            .filter(|it| Some(it.0.id) > after)
+            .cloned()
+            .collect())
+    }
+
     fn read_slice(&mut self, position: usize, offset: u64, length: usize) -> Result<Value, String> {
         let start = usize::try_from(offset).expect("slices are small");
         let file = self.slice(self.header.slices[position].id);
@@ -54,7 +72,7 @@ impl CheckpointReader for &Receiving {
         let is_past = |(key, _): &(Value, Value)| after.is_some_and(|after| key[..] <= *after);
         let row = self.parts.iter().find_map(|part| match part {
             Part::Rows(rows) => rows.get(rows.partition_point(is_past)),
-            Part::Slice { .. } | Part::End => None,
+            Part::Values(_) | Part::Slice { .. } | Part::End => None,
         });
         Ok(row.cloned())
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use quorate_core::replica::Input;
 use quorate_core::snapshot::{Part, SnapshotFrame, SnapshotHeader, SnapshotRefusal, SnapshotReply};
-use quorate_core::store::{SliceId, Value};
+use quorate_core::store::{RowKind, SliceId, Value, ValueRef};
 use quorate_core::wal::{Files as _, slice};
 use quorate_storage::disk::FileSystem as _;
 use quorate_storage::history;
@@ -47,7 +47,11 @@ impl Receiving {
                 let position = draw.index(rows.len());
                 &mut rows[position].1
             }
-            Part::End => return,
+            Part::Values(values) if !values.is_empty() => {
+                let position = draw.index(values.len());
+                &mut values[position].1
+            }
+            Part::Values(_) | Part::End => return,
         };
         let mut flipped = bytes.to_vec();
         if let Some(byte) = flipped.get_mut(draw.index(bytes.len().max(1))) {
@@ -56,14 +60,44 @@ impl Receiving {
         }
     }
 
+    pub(super) fn values(&self) -> impl Iterator<Item = &(ValueRef, Value)> {
+        self.parts.iter().flat_map(|part| match part {
+            Part::Values(values) => &values[..],
+            Part::Slice { .. } | Part::Rows(_) | Part::End => &[],
+        })
+    }
+
+    /// A row or an event with its values filled in.
+    pub(super) fn unpack(&self, row: &[u8]) -> Vec<u8> {
+        let list = row.strip_prefix(&[0x80, 0]);
+        let list = list.and_then(|it| postcard::take_from_bytes::<Vec<(usize, ValueRef)>>(it).ok());
+        let Some((references, rest)) = list else {
+            return row.to_vec();
+        };
+        let mut row = rest.to_vec();
+        for (position, reference) in references.into_iter().rev() {
+            let value = self.values().find(|it| it.0 == reference);
+            row.splice(
+                position..position,
+                value.expect("it was verified").1.to_vec(),
+            );
+        }
+        row
+    }
+
     fn rows(&self) -> Rows {
-        let rows = self.parts.iter().filter_map(|part| match part {
-            Part::Rows(rows) => Some(rows),
-            Part::Slice { .. } | Part::End => None,
+        let rows = self.parts.iter().flat_map(|part| match part {
+            Part::Rows(rows) => &rows[..],
+            Part::Values(_) | Part::Slice { .. } | Part::End => &[],
         });
-        rows.flatten()
-            .map(|(key, row)| (key.to_vec(), row.to_vec()))
-            .collect()
+        let unpack = |key: &Value, row| RowKind::of(key).map(|_| self.unpack(row));
+        rows.map(|(key, row)| {
+            (
+                key.to_vec(),
+                unpack(key, row).unwrap_or_else(|| row.to_vec()),
+            )
+        })
+        .collect()
     }
 }
 
@@ -189,7 +223,9 @@ impl SnapshotIo<'_> {
         // Reuse is required only with ample space, and if no snapshot has failed verification.
         let has_space =
             (storage.files.volume("/history".as_ref())).is_some_and(|it| it.available / 2 > total);
-        if !self.checks.is_enabled() || !has_space || storage.running().has_refused_snapshot {
+        let may_be_corrupt =
+            storage.running().has_refused_snapshot || !storage.hits().values.is_empty();
+        if !self.checks.is_enabled() || !has_space || may_be_corrupt {
             return Ok(());
         }
         let files = storage.layout_of(&storage.files.copy()).history();
@@ -255,7 +291,7 @@ impl SnapshotIo<'_> {
         let Some((_, receiving)) = running.building.take_if(|(it, _)| *it == number) else {
             return Ok(());
         };
-        let (incoming, rows) = (Arc::clone(&running.workers.incoming), receiving.rows());
+        let incoming = Arc::clone(&running.workers.incoming);
         let mut result = None;
         incoming.build(
             &receiving.header,
@@ -283,9 +319,11 @@ impl SnapshotIo<'_> {
             )
         })?;
         self.send_last_reply(node_index, number, &reply)?;
-        let Ok(store) = store else {
+        let Ok(mut store) = store else {
             return Ok(());
         };
+        self.storages.oracle.attach(&mut store);
+        let rows = receiving.rows();
         self.checks
             .on_snapshot_received(node_index, &store, &rows)?;
         if self.checks.is_enabled() && !receiving.is_corrupt {

@@ -45,6 +45,11 @@ impl Storage {
         }
     }
 
+    /// Whether the volume may have been small or full at any time.
+    pub(super) fn has_lacked_space(&self) -> bool {
+        self.evictable_through > V2Index::ZERO || !self.files.is_ample()
+    }
+
     pub(super) fn excuse_eviction(&mut self, index: V2Index) {
         self.evictable_through = self.evictable_through.max(index);
     }
@@ -94,8 +99,8 @@ impl Storage {
 
 fn checkpoint_bytes_max(changes: &Changes, limits: &SpaceLimits) -> u64 {
     let rows: usize = changes
-        .encode()
-        .map(|(key, row)| key.len() + row.map_or(0, |it| it.len()))
+        .split()
+        .map(|(key, row)| key.len() + row.map_or(0, |it| it.joined_bytes()))
         .sum();
     let slices: u64 = changes.closed.iter().map(|it| it.info.bytes).sum();
     rows as u64 + changes.len() as u64 * limits.row_overhead_bytes + slices

@@ -284,7 +284,10 @@ impl Harness {
         assert_eq!(store.next_deadline(), deadlines.min());
         self.check_auth();
         if let Some(newest) = store.event(store.revision()) {
-            assert_eq!(**newest, self.expected.event(store.revision()));
+            assert_eq!(
+                *newest.to_v2().expect("no value is cold"),
+                self.expected.event(store.revision())
+            );
         }
     }
 
@@ -469,8 +472,8 @@ fn observe(
         {
             watches.open(&store, WatchId(index), filter.clone(), None, u32::MAX);
         }
-        let rows: Vec<_> = store.snapshot().rows().collect();
-        after_each_entry.push((response, rows, store.live_bytes()));
+        let records: Vec<_> = store.snapshot().into_backup().collect();
+        after_each_entry.push((response, records, store.live_bytes()));
     }
     while store.has_backlog() {
         store.work_off_backlog(|store| watches.applied(store));

@@ -2,7 +2,7 @@
 //!
 //! The keys of a large delete can be most of the store, so the file is produced in pieces.
 
-use quorate_core::store::{Record, SliceId, Value};
+use quorate_core::store::{SliceId, Value};
 use quorate_core::wal::WalError;
 use tracing::debug;
 use xxhash_rust::xxh3::xxh3_64;
@@ -12,7 +12,7 @@ use crate::disk::{File, Limits, Mode, read_range};
 use crate::files::Directory;
 use crate::history::file::{HEADER_MARKER, SliceHash, visit_records};
 use crate::values::ValueRef;
-use crate::values::packed::Packed;
+use crate::values::packed::{Packed, decode_event};
 
 pub(in crate::history) struct Builder {
     id: SliceId,
@@ -58,9 +58,8 @@ impl Builder {
         if record.starts_with(&HEADER_MARKER) {
             return;
         }
-        let (packed, mut row, mut bytes) = (Packed::parse(record), Vec::new(), 0);
+        let packed = Packed::parse(record);
         for (reference, is_previous) in packed.iter().flat_map(Packed::event_references) {
-            bytes += u64::from(reference.length);
             if is_previous {
                 self.replaced_bytes += u64::from(reference.length);
             }
@@ -68,18 +67,12 @@ impl Builder {
                 self.references.push(reference);
             }
         }
-        let event = match packed {
-            None => Record::decode_event(record),
-            Some(packed) => packed
-                .substitute(&mut row, &[Vec::new(), Vec::new()])
-                .and_then(|()| Record::decode_event(&row)),
-        };
-        let Some(event) = event else {
+        let Some(event) = decode_event(record) else {
             self.has_invalid_record = true;
             return;
         };
         self.changes_ttl |= event.changes_ttl();
-        bytes += event.payload_bytes() as u64;
+        let bytes = event.payload_bytes() as u64;
         self.events.push((event.path.as_key().clone(), bytes));
     }
 
@@ -149,7 +142,8 @@ impl Built {
         self.is_valid().then(|| pieces.concat())
     }
 
-    /// Passes the file to `sink`, in order except that the first piece comes last. Returns its size.
+    /// Passes the file to `sink`, in order except that the first piece comes last. Returns its
+    /// size.
     fn encode(&self, sink: Sink<'_>) -> u64 {
         let Self(index, slice_hash) = self;
         let keys = index.events.chunk_by(|a, b| a.0 == b.0).map(|same| {

@@ -142,7 +142,7 @@ fn a_key_that_would_be_truncated_is_refused() {
     tables.ingest(None, [longest.clone()]).expect("it fits");
     assert!(
         tables
-            .ingest(None, [(vec![8; KEY_BYTES_MAX + 1], None)])
+            .ingest(None, [(vec![8; KEY_BYTES_MAX + 1], None::<Vec<u8>>)])
             .is_err()
     );
     let tables = tables.reopen(Compaction::Background).expect("opens");

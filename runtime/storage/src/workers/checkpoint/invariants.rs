@@ -3,9 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_core::store::SliceInfo;
+
 use super::Checkpointer;
 
 impl Checkpointer {
+    /// The slices that the last checkpoint lists.
+    #[must_use]
+    pub fn slices(&self) -> &[Arc<SliceInfo>] {
+        self.summary.slices()
+    }
+
     /// Asserts the invariants of all storage structures that must hold between steps, whatever the
     /// disk and the peers do. That visits each structure in full, and no other thread may use them
     /// meanwhile, so only the simulator calls it.

@@ -2,6 +2,7 @@
 //!
 //! This worker also pins checkpoints for snapshots, frees disk space, and starts merges.
 
+mod install;
 mod invariants;
 mod progress;
 mod purge;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_core::replica::Input;
-use quorate_core::store::{Changes, Store};
+use quorate_core::store::{Changes, OlderViews, Record, Store};
 use quorate_core::{Instant, LogId, NodeId};
 use tracing::{debug, error, info};
 
@@ -29,9 +30,9 @@ use crate::files::Directory;
 use crate::history;
 use crate::metrics::gauge;
 use crate::rows::{Compaction, MergeKind, TablesError};
-use crate::shared::{CheckpointMail, Defragmentation, LogMail, Part, Report, Rewrite, Shared};
+use crate::shared::{CheckpointMail, Defragmentation, LogMail, Report, Shared};
 use crate::snapshot::source::Pins;
-use crate::snapshot::{Incoming, Installed, SnapshotSource, Summary};
+use crate::snapshot::{Incoming, SnapshotSource, Summary};
 use crate::tables::Tables;
 use crate::values::Writer;
 use progress::Progress;
@@ -54,6 +55,10 @@ pub struct Checkpointer {
     incoming: Arc<Incoming>,
     shared: Arc<Shared>,
     pins: Pins,
+    /// The views of the store from before the last checkpoint.
+    older_views: OlderViews,
+    /// The snapshot to install for a repair, and when to try that next.
+    pending_install: Option<(LogId, Instant)>,
     scrubber: Scrubber,
     /// Whether the checkpoint has a value of which there is no intact copy on disk.
     lacks_values: bool,
@@ -97,6 +102,8 @@ impl Checkpointer {
             incoming: Arc::clone(incoming),
             shared: Arc::clone(shared),
             pins: Pins::default(),
+            older_views: OlderViews::default(),
+            pending_install: None,
             scrubber: Scrubber::default(),
             lacks_values: false,
             next_rewrite: Instant::default(),
@@ -136,12 +143,14 @@ impl Checkpointer {
                 CheckpointMail::Purge(index) => self.begin_purge(index),
                 CheckpointMail::Defragment(request) => self.defragmentation = Some(request),
                 CheckpointMail::Replace(installed) => self.replace(*installed),
+                CheckpointMail::Install(last) => self.pending_install = Some((last, now)),
                 CheckpointMail::Discard(last) => self.incoming.discard(last),
                 // Large structures are dropped here, so that the event loop is not delayed.
                 CheckpointMail::Free(garbage) => drop(garbage),
                 CheckpointMail::FreeViews(views) => drop(views),
             }
         }
+        self.install_for_repair(now);
         self.flush_backup_log(false);
         self.shared.history.age_caches();
         self.begin_defragmentation(now);
@@ -174,6 +183,7 @@ impl Checkpointer {
                 CheckpointMail::Free(_) | CheckpointMail::FreeViews(_) => {}
                 CheckpointMail::PinSnapshot(_)
                 | CheckpointMail::Replace(_)
+                | CheckpointMail::Install(_)
                 | CheckpointMail::Discard(_)
                 | CheckpointMail::Purge(_) => deferred.push(mail),
             }
@@ -302,6 +312,7 @@ impl Checkpointer {
                     .on_checkpoint(self.summary.slices(), &changes.slices);
                 self.shared.history.trim_caches(&changes.slices);
                 self.summary = Summary::from(&changes);
+                self.older_views = changes.older_views.clone();
                 if self.is_out_of_space {
                     // The WAL thread has released its reserve of disk space, and takes it back
                     // after `clear_out_of_space`. Use that space to compact first.
@@ -335,6 +346,7 @@ impl Checkpointer {
         let is_unreadable = Arc::clone(&self.is_snapshot_unreadable);
         let mut source = source.inspect_err(|_| is_unreadable.store(true, Ordering::Relaxed))?;
         source.is_unreadable = is_unreadable;
+        source.log_writes = Arc::clone(&self.shared.log_writes);
         let source = Arc::new(source);
         self.pins.add(&source);
         Ok(source)
@@ -349,34 +361,6 @@ impl Checkpointer {
             }
         };
         Ok(self.tables.insert(tables))
-    }
-
-    fn replace(&mut self, installed: Installed) {
-        let Installed {
-            tables,
-            directory,
-            summary,
-            superseded,
-        } = installed;
-        self.maintenance = Maintenance::default();
-        self.pins = Pins::default();
-        self.scrubber.forget_tables();
-        (self.lacks_values, *self.shared.rewrite()) = (false, Rewrite::Idle);
-        self.has_lost_events = false;
-        (self.shared.history.values).store(Arc::clone(tables.values()));
-        // Closes the previous tables.
-        self.tables = Some(tables);
-        self.directory = directory;
-        self.compaction = Compaction::Background;
-        self.reclaimer.adopt(summary.slices());
-        self.summary = summary;
-        self.shared.note_repair(Part::Tables);
-        self.clear_out_of_space();
-        self.publish_table_metrics();
-        if let Err(error) = self.shared.layout.disk().remove_directory(&superseded) {
-            // The next start removes them.
-            error!(path = %superseded.display(), %error, "cannot remove old tables; will retry");
-        }
     }
 
     /// Writes a checkpoint in a crash-safe order: first the new slices and values, durably; then,
@@ -409,13 +393,9 @@ impl Checkpointer {
         let values = shared.history.values.load_full();
         let mut writer = (shared.format_gate.allows_value_files()).then(|| Writer::new(&values));
         let rows = store.as_ref().map_or(changes.len(), |it| it.key_count());
-        let bytes_min = writer
-            .as_ref()
-            .map_or(usize::MAX, |_| values.disk().limits().value_bytes_min);
-        let mut progress = Progress::new(&shared, changes, rows, bytes_min);
+        let mut progress = Progress::new(&shared, changes, rows, writer.is_some());
         if let Some(writer) = &mut writer {
-            let replaced =
-                progress::events(changes).filter_map(|it| it.shared()?.previous.as_ref());
+            let replaced = progress::events(changes).filter_map(Record::previous_reference);
             writer.retain_all(replaced, || progress.on_step());
         }
         for closed in &changes.closed {
@@ -436,8 +416,9 @@ impl Checkpointer {
             // Write the values of the open slice's events before those of the other rows. They are
             // in the order of their v2 indexes, which lets one entry of the in-memory index cover
             // many of them.
-            if let Some((writer, event)) = writer.as_mut().zip(event.shared()) {
-                writer.add_value_of(&event.node);
+            let value = event.shared().and_then(|it| it.node.value.as_ref());
+            if let Some((writer, value)) = writer.as_mut().zip(value) {
+                writer.add_stored(value);
             }
             progress.on_event(event);
         }
@@ -446,10 +427,14 @@ impl Checkpointer {
             // The handle stays in `self` after an error, so that `handle_failure` can close it
             // before reopening.
             None => {
-                let mut rows = changes.encode().inspect(|_| progress.on_step());
+                let mut rows = changes.split().inspect(|_| progress.on_step());
                 self.tables()?.ingest(writer, &mut rows)?
             }
         };
+        if values.take_has_lost_value() {
+            // A repair finds out whether a row lacks it, or only a slice.
+            values.suspect_history();
+        }
         let is_behind = self.tables()?.is_compaction_behind();
         history::remove_others(&mut self.history, &changes.slices);
         self.has_lost_events &= first_new.is_none();

@@ -22,19 +22,16 @@ pub(super) struct Progress<'a> {
 }
 
 impl<'a> Progress<'a> {
-    /// The progress of writing `changes` and `rows`. Previous values from `bytes_min` on are looked
-    /// up in the value files.
+    /// The progress of writing `changes` and `rows`. If it `is_packing`, large previous values
+    /// are looked up in the value files.
     pub(super) fn new(
         shared: &'a Shared,
         changes: &Changes,
         rows: usize,
-        bytes_min: usize,
+        is_packing: bool,
     ) -> Self {
         let units = events(changes).map(|event| {
-            let previous = event
-                .shared()
-                .and_then(|it| it.previous.as_ref()?.value.as_ref());
-            units(event) + 2 * u64::from(previous.is_some_and(|it| it.len() >= bytes_min))
+            units(event) + 2 * u64::from(is_packing && event.previous_reference().is_some())
         });
         let mut progress = Self {
             shared,
@@ -78,5 +75,5 @@ pub(super) fn events(changes: &Changes) -> impl Iterator<Item = &Record> {
 
 fn units(event: &Record) -> u64 {
     let value = event.shared().and_then(|it| it.node.value.as_ref());
-    2 + (value.map_or(0, |it| it.len()) / UNIT_BYTES) as u64
+    2 + (value.and_then(|it| it.bytes()).map_or(0, <[u8]>::len) / UNIT_BYTES) as u64
 }

@@ -193,7 +193,9 @@ impl Checkpointer {
                     self.reopen_uncounted();
                     self.publish_table_metrics();
                     self.maintenance.cancel();
-                    let removed = self.shared.history.values.load().remove_unfinished();
+                    let values = self.shared.history.values.load_full();
+                    values.release_retired(collection == Collection::Complete);
+                    let removed = values.remove_unfinished();
                     removed.map_err(|error| format!("cannot remove a value file: {error}"))?;
                     self.start_collection(collection)?;
                     Stage::Collecting

@@ -1,7 +1,8 @@
 //! Repairs the last checkpoint from memory, with a rewrite.
 //!
 //! The value files stay, and a value is written again only if it has no intact copy. A rewrite thus
-//! costs as much as a merge, however long history is.
+//! costs as much as a merge, however long history is. A cold value without an intact copy is lost,
+//! and only a snapshot can repair that.
 
 use std::io;
 use std::mem;
@@ -147,15 +148,28 @@ impl Checkpointer {
     pub(super) fn rewrite(
         &mut self,
         store: &Store,
-        writer: Option<Writer>,
+        mut writer: Option<Writer>,
         mut progress: Progress<'_>,
     ) -> Result<u64, TablesError> {
-        let rows = store.encode().map(|(key, row)| (key, Some(row)));
+        let rows = store.split().map(|(key, row)| (key, Some(row)));
         let rows = rows.inspect(|_| progress.on_step());
         let values = self.shared.history.values.load_full();
+        // So far, only history has been written.
+        if values.take_has_lost_value() | writer.as_mut().is_some_and(Writer::take_has_lost_value) {
+            values.suspect_history();
+        }
         let bytes = Tables::rewrite(&self.directory, &values, writer, rows)?;
-        (self.lacks_values, self.has_merged_files) = (false, false);
+        // Later rewrites notice if the lost values were overwritten or deleted meanwhile.
+        (self.lacks_values, self.has_merged_files) = (values.take_has_lost_value(), false);
         self.shared.note_repair(Part::Tables);
+        if self.lacks_values {
+            self.incoming.on_values_lost();
+            let what = format!("{}: a value is lost", self.directory.display());
+            self.shared.note_corruption(Part::Value, &what);
+        } else {
+            self.shared.note_repair(Part::Value);
+        }
+        self.shared.notify(Input::ValuesLost(self.lacks_values));
         Ok(bytes)
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_core::Instant;
 use quorate_core::replica::Input;
 use quorate_core::space::Collection;
-use quorate_core::store::Changes;
+use quorate_core::store::{Changes, OlderViews};
 use tracing::{debug, error, info};
 
 use super::Checkpointer;
@@ -89,6 +89,10 @@ impl Checkpointer {
         }
     }
 
+    pub(super) fn is_short_of_space(&self) -> bool {
+        self.is_out_of_space || self.reclaimer.policy.is_under_pressure() || self.lacks_space()
+    }
+
     fn lacks_space(&self) -> bool {
         let policy = &self.reclaimer.policy;
         policy.delays_checkpoint(self.available_bytes(), self.has_collection_work())
@@ -117,6 +121,10 @@ impl Checkpointer {
     }
 
     pub(super) fn maintain_values(&mut self, now: Instant) {
+        let values = self.shared.history.values.load();
+        if values.has_retired_files() {
+            values.release_retired(self.is_short_of_space());
+        }
         if self.purge_needs_tables() {
             return;
         }
@@ -155,7 +163,8 @@ impl Checkpointer {
         if due.flatten().is_none() && self.abort_snapshots_for_space() || is_waiting {
             return Ok(());
         }
-        let needs_repair = (self.tables.as_ref()).is_some_and(|it| it.values().needs_repair());
+        let values = self.tables.as_ref().map(Tables::values);
+        let needs_repair = values.is_some_and(|it| it.needs_repair() || it.are_rows_suspect());
         let repair = (needs_repair && !self.lacks_values).then_some(REPAIR);
         match due.flatten().or(repair) {
             Some(collection) => self.start_collection(collection),
@@ -199,6 +208,10 @@ impl Checkpointer {
             collection,
             history: Arc::clone(&self.shared.history),
             pins: self.pins.clone(),
+            older_views: match collection == Collection::Complete || self.is_short_of_space() {
+                true => OlderViews::default(),
+                false => self.older_views.clone(),
+            },
             // The copies take extra space until their originals are deleted. Allow them a quarter
             // of the free space.
             batch_bytes: batch_bytes_max.min(self.available_bytes() / 4),

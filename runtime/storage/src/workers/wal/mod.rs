@@ -345,6 +345,7 @@ impl WalWriter {
                 Err(error) => return Err(error.to_string()),
             }
         }
+        self.shared.log_writes.fetch_add(1, Ordering::Relaxed);
         Ok(self.log.append_all(&self.waiting))
     }
 

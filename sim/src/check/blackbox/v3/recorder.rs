@@ -229,6 +229,7 @@ fn v2_write(command: &Command) -> Option<Call> {
         Operation::Append(append) => (&append.directory, append.ttl),
         Operation::Configure(_)
         | Operation::Publish(_)
+        | Operation::Capacity(_)
         | Operation::Authorize(_)
         | Operation::V3(_) => return None,
     };

@@ -270,9 +270,12 @@ impl World {
             Err(error) => return Ok(Err(error)),
         };
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let keys = snapshot
-            .key_values()
-            .map(|kv| (text(&kv.key), text(&kv.value)));
+        let keys = snapshot.stored_keys().map(|(kv, value)| {
+            (
+                text(&kv.key),
+                text(&snapshot.source().load_one(value).unwrap()),
+            )
+        });
         let (keys, mark): (BTreeMap<_, _>, _) = (keys.collect(), restored.mark);
         match self.cluster(timeline).find(mark.position) {
             Some(state) if (&state.keys, state.mark.revision) == (&keys, mark.revision) => {

@@ -234,7 +234,7 @@ impl Cluster {
     pub(super) fn image(&self, now: Duration, member_ms: u64) -> Image {
         let mut store = self.disks.store.clone();
         let mark = Mark::of(&store, member_ms.max(unix_ms(now, self.offset_ms)));
-        let rows: Vec<_> = image::encode(&mut store).collect();
+        let rows: Vec<_> = image::encode(&mut store).map(Result::unwrap).collect();
         Image {
             cluster_id: self.id,
             mark,

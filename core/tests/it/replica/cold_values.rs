@@ -1,0 +1,197 @@
+//! Values that are only on disk: who waits for them, what happens if they are unreadable, and the
+//! limits that follow from the members' capacities.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quorate_core::membership::ClusterFormat;
+use quorate_core::replica::{Impairment, Input, MemoryLimit, ReplyBody};
+use quorate_core::store::{
+    Consistency, Loader, Refusal, Store, Stored, Unreadable, Value, ValueFiles, ValueRef,
+    ValueSource,
+};
+use quorate_core::{Config, NodeId, RequestError};
+
+use crate::fixtures::{refusal, seconds, set, set_sized};
+use crate::harness::{Cluster, Member, Setup};
+
+const VALUE_BYTES: usize = 2000;
+
+#[derive(Default)]
+struct Files {
+    values: BTreeMap<ValueRef, Value>,
+    are_corrupt: AtomicBool,
+}
+
+impl ValueFiles for Files {
+    fn read(&self, references: &[ValueRef]) -> Vec<Result<Value, Unreadable>> {
+        let read = |reference| match self.are_corrupt.load(Ordering::Relaxed) {
+            true => Err(Unreadable("values/0000000000 is corrupt".to_owned())),
+            false => Ok(self.values[reference].clone()),
+        };
+        references.iter().map(read).collect()
+    }
+}
+
+/// `store` as a start loads it, with all its large values cold.
+fn load_cold(store: &Store) -> (Store, Arc<Files>) {
+    let (mut loader, mut files) = (Loader::default(), Files::default());
+    for (key, row) in store.encode() {
+        let file = |value: &Stored| {
+            let reference = value.reference()?;
+            files.values.insert(reference, value.resident().ok()?);
+            Some(Stored::filed(reference, None))
+        };
+        loader.add_filing(&key, &row, file).unwrap();
+    }
+    let (mut store, files) = (loader.finish().unwrap(), Arc::new(files));
+    store.set_source(ValueSource::new(files.clone()));
+    (store, files)
+}
+
+fn limit_cache(member: &mut Member, bytes: u64) {
+    let mut limit = MemoryLimit::new(1 << 30, 0);
+    limit.cache_bytes_max = Some(bytes);
+    member.update_policy(|policy| policy.memory = Some(limit));
+}
+
+/// A lone member with a cache of `cache_bytes`, and cold values at `/0` to `/9`.
+fn cold_member(cache_bytes: u64) -> (Member, Arc<Files>) {
+    let mut first = Member::single_with(Setup::with_format(ClusterFormat::V6));
+    for number in 0..10 {
+        let key = format!("/{number}");
+        first.write(set_sized(&key, VALUE_BYTES)).unwrap();
+    }
+    let (store, files) = load_cold(first.store());
+    assert_eq!(store.hash(), first.store().hash());
+    assert_eq!(store.recompute_hash(), store.hash());
+    let mut member = Member::single_with(Setup {
+        config: Config::default(),
+        format_max: ClusterFormat::V6,
+        store,
+    });
+    limit_cache(&mut member, cache_bytes);
+    (member, files)
+}
+
+/// Serves the member's requests for values, until it has no more.
+fn serve_reads(member: &mut Member) {
+    loop {
+        member.settle();
+        let requests = mem::take(&mut member.outputs.value_requests);
+        if requests.is_empty() {
+            return;
+        }
+        for request in requests {
+            member.input(Input::ValuesRead(request.serve()));
+        }
+    }
+}
+
+#[test]
+fn a_start_fills_the_cache_and_a_lower_limit_empties_it() {
+    let (mut member, _files) = cold_member(1 << 20);
+    let hash = member.store().hash();
+    assert_eq!(member.store().cold_key_count(), 10);
+    serve_reads(&mut member);
+    assert_eq!(member.store().cached_bytes(), 10 * VALUE_BYTES as u64);
+
+    let keys_bytes = member.store().memory_bytes();
+    limit_cache(&mut member, keys_bytes + 4 * VALUE_BYTES as u64);
+    serve_reads(&mut member);
+    assert_eq!(member.store().cold_key_count(), 7);
+    assert_eq!(member.store().hash(), hash);
+}
+
+#[test]
+fn a_write_that_needs_a_cold_value_delays_no_other() {
+    let (mut member, _files) = cold_member(0);
+    let overwrite = member.propose(set("/0"));
+    member.write(set("/other")).unwrap();
+    assert!(member.outputs.reply(overwrite).is_none());
+
+    serve_reads(&mut member);
+    let Ok(ReplyBody::Changed(event)) = member.result(overwrite) else {
+        panic!("the overwrite must succeed");
+    };
+    let previous = event.previous.as_ref().and_then(|it| it.value.as_ref());
+    assert_eq!(previous.map(|value| value.len()), Some(VALUE_BYTES));
+}
+
+#[test]
+fn an_unreadable_value_fails_only_the_requests_that_need_it() {
+    let (mut member, files) = cold_member(0);
+    files.are_corrupt.store(true, Ordering::Relaxed);
+    let overwrite = member.propose(set("/0"));
+    let read = member.read("/1", Consistency::Linearizable);
+    serve_reads(&mut member);
+
+    let read = member.outputs.reply(read).unwrap().unwrap().into_response();
+    for error in [member.result(overwrite).unwrap_err(), read.unwrap_err()] {
+        let cause = "values/0000000000 is corrupt".to_owned();
+        assert_eq!(refusal(error), Refusal::Unreadable(cause));
+    }
+    member.write(set("/other")).unwrap();
+}
+
+#[test]
+fn a_follower_that_has_lost_a_value_gets_a_snapshot_and_keeps_its_log() {
+    let mut cluster = Cluster::new(3);
+    let [leader, victim, other] = cluster.leader_first();
+    cluster.update_policy(victim, |policy| policy.steps_aside = true);
+    cluster.write(leader, set("/before")).unwrap();
+    cluster.run_for(seconds(1));
+    let log_start = cluster.replica(victim).raft().log_start();
+
+    // Its log still counts, so the cluster needs no other follower meanwhile.
+    cluster.stop(other);
+    cluster.input(victim, Input::ValuesLost(true));
+    cluster.write(leader, set("/meanwhile")).unwrap();
+    let impairment = cluster.replica(victim).impairment();
+    assert_eq!(impairment, Some(Impairment::ValueLost));
+
+    cluster.run_for(seconds(3));
+    assert_eq!(cluster.snapshots_sent, 1);
+    assert!(cluster.replica(victim).is_switching_tables());
+    assert_eq!(cluster.replica(victim).raft().log_start(), log_start);
+    cluster.write(victim, set("/after")).unwrap();
+    assert_eq!(cluster.replica(victim).impairment(), None);
+    assert_eq!(cluster.store(victim).hash(), cluster.store(leader).hash());
+}
+
+#[test]
+fn a_leader_that_has_lost_a_value_hands_over() {
+    let mut cluster = Cluster::new(3);
+    let [first, ..] = cluster.leader_first::<3>();
+    cluster.run_for(seconds(1));
+    cluster.input(first, Input::ValuesLost(true));
+    cluster.run_for(seconds(5));
+    assert_ne!(cluster.leader(), first);
+    assert_eq!(cluster.snapshots_sent, 1);
+}
+
+#[test]
+fn the_default_quota_is_that_of_the_smallest_disk() {
+    let is_refused = |result: Result<(), RequestError>| {
+        result.is_err_and(|error| matches!(refusal(error), Refusal::QuotaExceeded { .. }))
+    };
+    let set_disk = |cluster: &mut Cluster, member: NodeId, bytes| {
+        cluster.update_policy(member, |policy| {
+            (policy.quota_bytes, policy.has_default_quota) = (Some(1000), true);
+            policy.disk_bytes = Some(bytes);
+        });
+        cluster.run_for(seconds(6));
+    };
+    for (format, fits) in [(ClusterFormat::V5, false), (ClusterFormat::V6, true)] {
+        let mut cluster = Cluster::with_format(3, format);
+        let [large, small, _] = cluster.leader_first();
+        set_disk(&mut cluster, large, 1 << 30);
+        set_disk(&mut cluster, small, 10_000);
+        assert!(is_refused(cluster.write(large, set_sized("/a", 20_000))));
+        set_disk(&mut cluster, small, 30_000);
+        let result = cluster.write(large, set_sized("/a", 20_000));
+        assert_eq!(is_refused(result), !fits);
+    }
+}
