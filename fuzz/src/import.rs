@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_backup::etcd::{self, Log, Snapshot, SnapshotFile};
 use quorate_backup::format::{self, Contents, Header, Reader};
 use quorate_backup::tree;
+use quorate_core::store::Store;
 use quorate_core::store::backup::{Record, load};
 
 /// Parses `data` as a backup file, and checks that its records round-trip. Errors are skipped,
@@ -59,10 +60,16 @@ fn check_etcd_round_trip(contents: Contents) {
         return;
     };
     let snapshot = store.snapshot();
-    let file: Vec<u8> = etcd::encode(header, &snapshot).flatten().collect();
+    let chunks: Result<Vec<_>, _> = etcd::encode(header, &snapshot).collect();
+    let file = chunks.expect("all values are in memory").concat();
     let read = SnapshotFile::open(Cursor::new(file), 0, true).expect("the written file is valid");
     let read: Result<Vec<_>, _> = read.contents.records.collect();
-    assert_eq!(read, Ok(snapshot.into_backup().collect()));
+    assert_eq!(read, Ok(backup_of(&store)));
+}
+
+pub(crate) fn backup_of(store: &Store) -> Vec<Record> {
+    let records: Result<_, _> = store.snapshot().into_backup().collect();
+    records.expect("all values are in memory")
 }
 
 fn check_backup_round_trip(header: Header, records: &[Record]) {
@@ -74,7 +81,7 @@ fn check_backup_round_trip(header: Header, records: &[Record]) {
     assert_eq!(read.expect("the written file is valid"), records);
     if let Ok(store) = load(header.index, records.iter().cloned()) {
         assert_eq!(store.hash(), store.recompute_hash());
-        let exported: Vec<_> = store.snapshot().into_backup().collect();
+        let exported = backup_of(&store);
         let records = with_restored_lease_times(records.to_vec());
         if records.iter().any(|it| matches!(it, Record::Revision(_))) {
             check_same_contents(&records, &exported);

@@ -71,6 +71,7 @@ pub(crate) fn narrow_command(command: &mut Command) {
         },
         Operation::Configure(settings) => narrow_settings(settings),
         Operation::Publish(publish) => publish.member.0 %= 4,
+        Operation::Capacity(capacity) => capacity.member.0 %= 4,
         Operation::Authorize(_) | Operation::V3(_) | Operation::Guarded { .. } => {}
     }
 }

@@ -17,6 +17,8 @@ use quorate_core::store::{
 use quorate_core::{Duration, LogId, WatchId};
 use serde_json::Value as Json;
 
+use crate::import::backup_of;
+
 /// ASCII's record separator, which is not a valid protobuf tag.
 const SEPARATOR: u8 = 0x1e;
 const RECORDS_MAX: usize = 64;
@@ -251,10 +253,10 @@ impl Harness {
         assert_eq!([self.store.hash(), self.batched.hash()], [hash; 2]);
         let loaded = Store::load(self.store.encode()).expect("a loadable checkpoint");
         assert_eq!(loaded.hash(), hash);
-        let records: Vec<_> = self.store.snapshot().into_backup().collect();
+        let records = backup_of(&self.store);
         let restored = backup::load(self.store.revision().0, records.iter().cloned());
         let restored = restored.expect("a restorable backup");
-        assert!(restored.snapshot().into_backup().eq(records));
+        assert_eq!(backup_of(&restored), records);
     }
 }
 

@@ -9,11 +9,13 @@ mod cluster;
 mod disk;
 mod driver;
 mod log;
+mod value_files;
 
 pub use cluster::{Cluster, Member, Packet, handshakes, replica_builder};
 pub use disk::{Checkpoint, Disk};
 pub use driver::Driver;
 pub use log::Log;
+pub use value_files::Files;
 
 use quorate_core::{BootstrapRecord, DiskId, MemberIdentity};
 

@@ -1,7 +1,7 @@
 //! Turns each kind of input into one that a real driver could pass at that moment.
 
 use arbitrary::{Result, Unstructured};
-use quorate_core::membership::MembershipChange;
+use quorate_core::membership::{ClusterFormat, MembershipChange};
 use quorate_core::replica::{Input, InputKind};
 use quorate_core::store::{Consistency, Query, v3};
 use quorate_core::{Duration, Index, Instant, NodeId, V2Index, WriteSeq};
@@ -140,6 +140,11 @@ impl Member {
                 .map(|index| Input::Purged { index }),
 
             // The state of the disk.
+            InputKind::ValuesRead => self.read_values(data.arbitrary()?),
+            InputKind::ValuesLost => {
+                let can_be_cold = self.driver.replica.store().cluster_format() >= ClusterFormat::V6;
+                can_be_cold.then_some(Input::ValuesLost(data.arbitrary()?))
+            }
             InputKind::DiskFull => Some(Input::DiskFull(data.arbitrary()?)),
             InputKind::DiskPressure => Some(Input::DiskPressure(data.arbitrary()?)),
             InputKind::HistoryEvicted => {

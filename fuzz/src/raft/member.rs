@@ -2,16 +2,18 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_core::membership::MembershipMessage;
 use quorate_core::protocol::PeerMessage;
 use quorate_core::raft::{AppendOutcome, Message, MessageBody};
-use quorate_core::replica::{Input, InputKind, Output, Reply, ReplyBody};
+use quorate_core::replica::{Input, InputKind, Output, Reply, ReplyBody, ValueRequest};
 use quorate_core::store::{HistoryLost, SliceEvents, SliceId, v3};
 use quorate_core::wal::LogPurge;
 use quorate_core::{BootstrapRecord, HardState, Index, Instant, NodeId, Replica, RequestId};
 use quorate_core_testing::{
-    Checkpoint, Disk, Driver, Member as ClusterMember, Packet, handshakes, replica_builder,
+    Checkpoint, Disk, Driver, Files, Member as ClusterMember, Packet, handshakes, replica_builder,
 };
 
 use super::Peers;
@@ -41,6 +43,11 @@ pub(super) struct Member {
     snapshot_receivers: Vec<NodeId>,
     received_snapshot: Option<Checkpoint>,
     log_purge: Option<RequestedPurge>,
+    /// The value files, if it has started with cold values.
+    files: Option<Arc<Files>>,
+    value_requests: Vec<ValueRequest>,
+    /// Whether an [`Output::InstallSnapshot`] is in progress.
+    is_switching_tables: bool,
     last_request: u64,
     committed: Index,
 }
@@ -70,7 +77,17 @@ impl Member {
         seed: u64,
         now: Instant,
     ) -> Self {
-        let builder = replica_builder(disk.recover(bootstrap, node, seed));
+        let mut recovered = disk.recover(bootstrap, node, seed);
+        let mut files = None;
+        // One restart in three leaves the large values on disk.
+        if seed.is_multiple_of(3) && !disk.checkpoint.rows.is_empty() {
+            let (store, value_files) = disk.checkpoint.load_cold();
+            files = (store.cold_key_count() > 0).then_some(value_files);
+            if files.is_some() {
+                recovered.store = store;
+            }
+        }
+        let builder = replica_builder(recovered);
         let mut replica = builder.config(config()).start(now);
         // One start in four does not learn its peers' formats, which postpones their activation.
         if seed % 4 != 1 {
@@ -89,6 +106,9 @@ impl Member {
             snapshot_receivers: Vec::new(),
             received_snapshot: None,
             log_purge: None,
+            files,
+            value_requests: Vec::new(),
+            is_switching_tables: false,
             last_request: 0,
             committed: Index::ZERO,
         }
@@ -134,10 +154,30 @@ impl Member {
 
     /// Makes the checkpoint in flight durable, and returns the report of that.
     pub(super) fn finish_checkpoint(&mut self) -> Option<Input> {
+        if mem::take(&mut self.is_switching_tables) {
+            let snapshot = self.received_snapshot.take();
+            self.driver.disk.checkpoint = snapshot.expect("a snapshot was received");
+            self.files = None;
+            let applied = self.driver.disk.checkpoint.last;
+            return Some(Input::Checkpointed { applied });
+        }
+        // This disk stores only whole rows, so with cold values it is as slow as one that hangs.
+        if self.files.is_some() {
+            return None;
+        }
         let hash = self.driver.checkpoint_in_flight.as_ref()?.hash;
         let report = self.driver.finish_checkpoint();
         self.driver.disk.checkpoint.verify(hash);
         report
+    }
+
+    /// Serves the latest request for cold values.
+    pub(super) fn read_values(&mut self, succeeds: bool) -> Option<Input> {
+        let request = self.value_requests.pop()?;
+        if let Some(files) = &self.files {
+            files.are_corrupt.store(!succeeds, Ordering::Relaxed);
+        }
+        Some(Input::ValuesRead(request.serve()))
     }
 
     pub(super) fn purge_log(&mut self, is_disk_full: bool) -> Option<Input> {
@@ -179,7 +219,7 @@ impl Member {
     pub(super) fn search_history(&mut self, succeeds: bool) -> Option<Input> {
         let (slice, events) = self.read_slice(succeeds)?;
         let request = self.driver.replica.history_request(slice);
-        let response = request.serve(|_, _| events, &mut |_, _| false);
+        let response = request.serve(|_| events, &mut |_, _| false);
         Some(Input::HistorySearched(response))
     }
 
@@ -244,6 +284,8 @@ impl Member {
             }
             Output::PurgeTables { index } => self.tables_purge = Some(index),
             Output::ReadHistory { slice } => self.requested_slices.push(slice),
+            Output::ReadValues(request) => self.value_requests.push(request),
+            Output::InstallSnapshot { .. } => self.is_switching_tables = true,
             Output::SendSnapshot { to } => {
                 let start = self.driver.replica.raft().log_start();
                 assert!(

@@ -3,7 +3,7 @@
 
 use quorate_core::replica::Input;
 use quorate_core::store::v3::{KeyRange, Op, Put, Range, Request};
-use quorate_core::store::{Command, Operation, Settings, Value};
+use quorate_core::store::{Command, LARGE_VALUE_BYTES, Operation, Settings, Value};
 use quorate_core_testing::Member as _;
 
 use super::Run;
@@ -29,10 +29,12 @@ impl Run {
             slice_bytes: 2 * VALUE_BYTES as u64,
             ..Settings::default()
         }));
-        for key in ["/a", "/b", "a"].repeat(4) {
+        let small = ["/a", "/b", "a"].repeat(4).into_iter();
+        let large = [("/c", LARGE_VALUE_BYTES)].into_iter();
+        for (key, bytes) in large.chain(small.map(|key| (key, VALUE_BYTES))) {
             let put = Put {
                 key: key.into(),
-                value: Value::new(&[b'v'; VALUE_BYTES]),
+                value: Value::new(&vec![b'v'; bytes]),
                 ..Put::default()
             };
             self.write(Operation::V3(Box::new(Request::Kv(Op::Put(put)).into())));

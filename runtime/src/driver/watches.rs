@@ -8,9 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use quorate_core::session::{Outbox, Pacer, StreamLimits};
-use quorate_core::store::Header;
-use quorate_core::store::Record;
 use quorate_core::store::v3::{Notification, WatchUpdate};
+use quorate_core::store::{Header, Record};
 use quorate_core::{Instant, V2Index, WatchId};
 use tokio::sync::mpsc::{self, error::TrySendError};
 

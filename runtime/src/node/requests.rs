@@ -5,8 +5,9 @@ use std::time::Instant;
 
 use quorate_core::replica::ReplyBody;
 use quorate_core::store::v3::Call;
-use quorate_core::store::{Body, ColdKey, Response, Tree};
-use quorate_core::store::{Consistency, Filter, Header, Path, Query, Snapshot, Store};
+use quorate_core::store::{
+    Body, ColdKey, Consistency, Filter, Header, Path, Query, Response, Snapshot, Store, Tree,
+};
 use quorate_core::{Failover, Index, RequestError, V2Index};
 use tokio::sync::oneshot;
 use tokio::time::timeout;

@@ -192,9 +192,9 @@ fn replay(data_dir: &DataDir, state: &mut RecoveredState) -> Result<(), StartErr
     })
 }
 
-/// Moves the index and the revision past any writes that this member may
-/// have missed. Repeating this after a crash only moves them further. `bump` is how far to move
-/// them; without it, that is estimated from the time in which they can have happened.
+/// Moves the index and the revision past any writes that this member may have missed. Repeating
+/// this after a crash only moves them further. `bump` is how far to move them; without it, that is
+/// estimated from the time in which they can have happened.
 fn advance(store: &mut Store, unseen: Range<SystemTime>, bump: Option<u64>) {
     let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let from = store.revision();

@@ -8,9 +8,8 @@ use std::io::{self, Read};
 use std::mem;
 use std::time::Duration;
 
-use quorate_core::store::Snapshot;
-use quorate_core::store::Unreadable;
 use quorate_core::store::backup::Record;
+use quorate_core::store::{Snapshot, Unreadable};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -278,7 +278,9 @@ mod tests {
             let (mut encoder, mut document) = (Encoder::new(top, listing, now), Vec::new());
             while !encoder.is_done() {
                 let mut chunk = Vec::new();
-                encoder.encode(&mut chunk, 1, &calendar);
+                encoder
+                    .encode(&mut chunk, 1, &calendar)
+                    .expect("no cold value");
                 assert!(chunk.len() <= 7 * PIECE_BYTES);
                 document.extend(chunk);
             }

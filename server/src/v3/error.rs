@@ -1,8 +1,7 @@
 //! etcd's gRPC errors. Clients match their exact text.
 
 use quorate_core::RequestError;
-use quorate_core::store::Unreadable;
-use quorate_core::store::{Refusal, v3};
+use quorate_core::store::{Refusal, Unreadable, v3};
 use quorate_runtime::V3Error;
 use tonic::{Code, Status};
 

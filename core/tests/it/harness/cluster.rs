@@ -214,16 +214,19 @@ impl Cluster {
         PendingRequest { member, id }
     }
 
+    #[track_caller]
     pub(crate) fn reply(&mut self, request: PendingRequest) -> Result<Reply, RequestError> {
         self.wait_for("a reply", |cluster| {
             cluster.members[&request.member].outputs.reply(request.id)
         })
     }
 
+    #[track_caller]
     pub(crate) fn result(&mut self, request: PendingRequest) -> Result<(), RequestError> {
         self.reply(request).map(drop)
     }
 
+    #[track_caller]
     pub(crate) fn write(&mut self, member: NodeId, command: Command) -> Result<(), RequestError> {
         let request = self.submit(member, |member| member.propose(command));
         self.result(request)
@@ -274,6 +277,7 @@ impl Cluster {
         self.settle();
     }
 
+    #[track_caller]
     fn wait_for<T>(&mut self, what: &str, find: impl Fn(&Self) -> Option<T>) -> T {
         for _ in 0..WAIT_STEPS_MAX {
             self.settle();

@@ -1,55 +1,20 @@
 //! Values that are only on disk: who waits for them, what happens if they are unreadable, and the
 //! limits that follow from the members' capacities.
 
-use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::{Impairment, Input, MemoryLimit, ReplyBody};
-use quorate_core::store::{
-    Consistency, Loader, Refusal, Store, Stored, Unreadable, Value, ValueFiles, ValueRef,
-    ValueSource,
-};
+use quorate_core::store::{Consistency, Refusal};
 use quorate_core::{Config, NodeId, RequestError};
+use quorate_core_testing::{Checkpoint, Files};
 
 use crate::fixtures::{refusal, seconds, set, set_sized};
 use crate::harness::{Cluster, Member, Setup};
 
 const VALUE_BYTES: usize = 2000;
-
-#[derive(Default)]
-struct Files {
-    values: BTreeMap<ValueRef, Value>,
-    are_corrupt: AtomicBool,
-}
-
-impl ValueFiles for Files {
-    fn read(&self, references: &[ValueRef]) -> Vec<Result<Value, Unreadable>> {
-        let read = |reference| match self.are_corrupt.load(Ordering::Relaxed) {
-            true => Err(Unreadable("values/0000000000 is corrupt".to_owned())),
-            false => Ok(self.values[reference].clone()),
-        };
-        references.iter().map(read).collect()
-    }
-}
-
-/// `store` as a start loads it, with all its large values cold.
-fn load_cold(store: &Store) -> (Store, Arc<Files>) {
-    let (mut loader, mut files) = (Loader::default(), Files::default());
-    for (key, row) in store.encode() {
-        let file = |value: &Stored| {
-            let reference = value.reference()?;
-            files.values.insert(reference, value.resident().ok()?);
-            Some(Stored::filed(reference, None))
-        };
-        loader.add_filing(&key, &row, file).unwrap();
-    }
-    let (mut store, files) = (loader.finish().unwrap(), Arc::new(files));
-    store.set_source(ValueSource::new(files.clone()));
-    (store, files)
-}
 
 fn limit_cache(member: &mut Member, bytes: u64) {
     let mut limit = MemoryLimit::new(1 << 30, 0);
@@ -64,7 +29,7 @@ fn cold_member(cache_bytes: u64) -> (Member, Arc<Files>) {
         let key = format!("/{number}");
         first.write(set_sized(&key, VALUE_BYTES)).unwrap();
     }
-    let (store, files) = load_cold(first.store());
+    let (store, files) = Checkpoint::of(first.store()).load_cold();
     assert_eq!(store.hash(), first.store().hash());
     assert_eq!(store.recompute_hash(), store.hash());
     let mut member = Member::single_with(Setup {
@@ -156,6 +121,8 @@ fn a_follower_that_has_lost_a_value_gets_a_snapshot_and_keeps_its_log() {
     assert_eq!(cluster.snapshots_sent, 1);
     assert!(cluster.replica(victim).is_switching_tables());
     assert_eq!(cluster.replica(victim).raft().log_start(), log_start);
+    // Applying resumes with the next step.
+    cluster.input(victim, Input::Deadline);
     cluster.write(victim, set("/after")).unwrap();
     assert_eq!(cluster.replica(victim).impairment(), None);
     assert_eq!(cluster.store(victim).hash(), cluster.store(leader).hash());

@@ -382,7 +382,7 @@ fn a_corrupt_list_hides_no_value_of_another_file() {
     let values = member.tables.values();
     let reference = |index| ValueRef::new(index, &value(index)).expect("it is small");
     // The range of the second file's v2 indexes includes that of the first.
-    for indexes in [vec![101], Vec::from_iter((0..200).step_by(2))] {
+    for indexes in [vec![101], Vec::from_iter((2..202).step_by(2))] {
         let mut writer = Writer::new(values);
         for index in indexes {
             writer.append(reference(index), &value(index));

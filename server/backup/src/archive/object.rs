@@ -4,7 +4,6 @@
 //! a SHA-256 of its name and of all those bytes. Parameters named `prefetched` are its first bytes
 //! from `read_ahead`, and may be empty.
 
-use crate::spill::Spill;
 use std::collections::VecDeque;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
@@ -19,6 +18,7 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::upload::{PART_BYTES, Upload};
 use super::{Archive, Error, Mark, Object, Timeline, image, other};
+use crate::spill::Spill;
 
 const MAGIC: &[u8; 16] = b"quorate archive\0";
 const VERSION: u32 = 1;

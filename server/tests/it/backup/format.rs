@@ -78,7 +78,13 @@ fn format_1_is_frozen() {
     let records = 20..golden.len() - 32;
     assert_eq!(encode(sample())[records.clone()], golden[records]);
     let store = backup::load(HEADER.index, sample()).expect("a valid state");
-    assert_eq!(store.snapshot().into_backup().collect::<Vec<_>>(), sample());
+    assert_eq!(
+        store
+            .snapshot()
+            .into_backup()
+            .collect::<Result<Vec<_>, _>>(),
+        Ok(sample())
+    );
 }
 
 #[test]
@@ -104,7 +110,8 @@ fn stores_of_many_sizes_are_backed_up_completely() {
             .chain((0..directories).map(directory))
             .collect();
         let store = backup::load(1, records.clone()).expect("a valid state");
-        assert!(store.snapshot().into_backup().eq(records), "{keys} keys");
+        let exported = store.snapshot().into_backup();
+        assert!(exported.eq(records.into_iter().map(Ok)), "{keys} keys");
     }
 }
 
