@@ -4,6 +4,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Duration;
 
+/// In production, a value of this size is *large*: it has a reference, and can become cold. A
+/// smaller one would save too little memory to pay for its reference and its read.
+pub const LARGE_VALUE_BYTES: usize = 1024;
+
 /// The sizes at which a member divides work into steps, batches it, or stops caching or queueing.
 ///
 /// The default is what production uses. The simulator lowers them, so that small runs reach the
@@ -108,7 +112,7 @@ impl Default for Thresholds {
         Self {
             inline_read_keys: 32,
             cheap_read_keys: 1024,
-            large_value_bytes: crate::store::LARGE_VALUE_BYTES,
+            large_value_bytes: LARGE_VALUE_BYTES,
             value_batch_max: 1024,
             loaded_bytes_max: u64::MAX,
             detached_keys_min: 1000,

@@ -10,7 +10,7 @@ use quorate_core::start::Permit;
 use quorate_core::wal::WalLimits;
 use quorate_core::{AutoCompaction, Config, Duration};
 use quorate_storage::backup_log;
-use quorate_util::memory::{default_client_bytes, default_quota, memory_limit};
+use quorate_util::memory::{data_within, default_client_bytes, default_quota, memory_limit};
 
 use crate::transport::{PeerTls, PeerTlsOptions};
 
@@ -68,9 +68,9 @@ pub struct Options {
     /// bytes. The default is a share of the machine's or cgroup's memory, up to 8 GiB. `None`
     /// disables the quota.
     pub quota_bytes: Option<u64>,
-    /// Whether the quota grows to a quarter of the smallest member's disk, from cluster format 6
-    /// on.
-    pub has_default_quota: bool,
+    /// While `quota_bytes` has this value, it is not a choice. It then grows to a quarter of the
+    /// smallest member's disk, from cluster format 6 on.
+    pub default_quota_bytes: Option<u64>,
     /// The memory within which the log and the caches must fit, by default that of the machine or
     /// cgroup. With `None`, they have their full sizes.
     pub memory: Option<MemoryLimit>,
@@ -124,6 +124,7 @@ impl Options {
         // The share that the server gives to its clients is left to the embedding program.
         let memory_bytes = memory_limit();
         let client_bytes = default_client_bytes(memory_bytes);
+        let quota_bytes = Some(default_quota(client_bytes));
         Self {
             data_dir: data_dir.into(),
             wal_dir: None,
@@ -142,9 +143,11 @@ impl Options {
             forces_another_member: false,
             replaces_cluster: None,
             bump_revision: None,
-            quota_bytes: Some(default_quota(client_bytes)),
-            has_default_quota: false,
-            memory: memory_bytes.map(|bytes| MemoryLimit::new(bytes, client_bytes)),
+            quota_bytes,
+            default_quota_bytes: quota_bytes,
+            memory: memory_bytes.map(|bytes| {
+                MemoryLimit::new(bytes, client_bytes).holding(data_within(bytes, client_bytes))
+            }),
             auto_compaction: None,
             request_timeout: Duration::from_secs(5) + 2 * core.election_timeout,
             core,

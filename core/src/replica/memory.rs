@@ -74,6 +74,11 @@ pub struct MemoryPlan {
     shares: usize,
 }
 
+/// With this eighth, values of 2 KiB or more reach the quota before the limit of the memory.
+const fn memory_for(quota_bytes: u64) -> u64 {
+    quota_bytes.saturating_add(quota_bytes / 8)
+}
+
 impl MemoryLimit {
     /// A limit of `total_bytes`, of which clients have a budget of `client_bytes`.
     #[must_use]
@@ -89,16 +94,23 @@ impl MemoryLimit {
     }
 
     /// Limits the data to what fits beside a second copy, for which a quota of `fitting_bytes`
-    /// leaves room. A larger `chosen_quota` may use that room too, but no more.
+    /// leaves room.
     #[must_use]
-    pub fn holding(self, fitting_bytes: u64, chosen_quota: Option<u64>) -> Self {
-        // With this eighth, values of 2 KiB or more reach the quota before the limit.
-        let with_extra = |bytes: u64| bytes.saturating_add(bytes / 8);
-        let one_copy = (self.total_bytes / 5 * 4).saturating_sub(PROCESS_BYTES + WORKING_BYTES);
-        let chosen = chosen_quota.map_or(0, |quota| with_extra(quota).min(one_copy));
+    pub const fn holding(self, fitting_bytes: u64) -> Self {
         Self {
-            data_bytes_max: Some(with_extra(fitting_bytes).max(chosen)),
-            cache_bytes_max: Some(with_extra(fitting_bytes)),
+            data_bytes_max: Some(memory_for(fitting_bytes)),
+            cache_bytes_max: Some(memory_for(fitting_bytes)),
+            ..self
+        }
+    }
+
+    /// Lets a quota that was chosen use the room of the second copy too, but no more.
+    #[must_use]
+    pub fn allowing(self, quota_bytes: u64) -> Self {
+        let one_copy = (self.total_bytes / 5 * 4).saturating_sub(PROCESS_BYTES + WORKING_BYTES);
+        let chosen = memory_for(quota_bytes).min(one_copy);
+        Self {
+            data_bytes_max: self.data_bytes_max.map(|bytes| bytes.max(chosen)),
             ..self
         }
     }

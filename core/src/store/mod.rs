@@ -90,7 +90,7 @@ pub use snapshot::Snapshot;
 pub(crate) use space::Size;
 pub use space::{Usage, slices_to_evict};
 pub use stats::{Count, LeaseStats, StoreStats};
-pub use stored::{LARGE_VALUE_BYTES, Stored, ValueId, ValueRef};
+pub use stored::{Stored, ValueId, ValueRef};
 pub use tag::RevisionTag;
 pub use tracker::ChangedRows;
 pub(crate) use tracker::Written;
@@ -104,6 +104,8 @@ pub use crate::protocol::{
     GuardedWrite, Header, Operation, Path, Publish, Put, Refusal, Role, Scope, Settings,
     StoreError, User, Value, When, hidden,
 };
+
+pub use crate::thresholds::LARGE_VALUE_BYTES;
 
 use crate::ids::{LeaseId, LogId, NodeId, V2Index};
 use crate::membership::Configuration;

@@ -16,10 +16,7 @@ use twox_hash::XxHash3_64;
 use crate::encoding;
 use crate::ids::V2Index;
 use crate::protocol::Value;
-
-/// In production, a value of this size is *large*: it has a reference, and can become cold. A
-/// smaller one would save too little memory to pay for its reference and its read.
-pub const LARGE_VALUE_BYTES: usize = 1024;
+use crate::thresholds::LARGE_VALUE_BYTES;
 
 /// Identifies a value. The hash is not cryptographic, but each write has a v2 index of its own, so
 /// clients cannot make two IDs collide.

@@ -25,8 +25,12 @@ pub(crate) fn policy(options: &Options, disk_bytes: Option<u64>) -> Policy {
     policy.auto_compaction = options.auto_compaction;
     policy.scales_checkpoints = options.scales_checkpoints;
     policy.leader_priority = options.leader_priority;
-    policy.memory = options.memory;
-    policy.has_default_quota = options.has_default_quota;
+    policy.has_default_quota =
+        options.quota_bytes.is_some() && options.quota_bytes == options.default_quota_bytes;
+    policy.memory = options.memory.map(|limit| match policy.has_default_quota {
+        true => limit,
+        false => limit.allowing(options.quota_bytes.unwrap_or(u64::MAX)),
+    });
     // What the quota has allowed before cluster format 6 must stay allowed.
     let disk_bytes = disk_bytes.map(|bytes| bytes / DISK_DIVISOR);
     policy.disk_bytes = disk_bytes.max(options.quota_bytes);

@@ -24,11 +24,7 @@ pub(crate) fn runtime_options(settings: &Settings) -> Options {
     let base = Options::new(&settings.data_dir);
     let memory = base.memory.map(|machine| {
         let (total, clients) = (machine.total_bytes, settings.client_memory_bytes as u64);
-        // A default quota that the directory has kept from a larger machine is not a choice.
-        let chosen =
-            (!settings.has_default_quota).then(|| settings.quota_bytes.unwrap_or(u64::MAX));
-        let mut limit =
-            MemoryLimit::new(total, clients).holding(data_within(total, clients), chosen);
+        let mut limit = MemoryLimit::new(total, clients).holding(data_within(total, clients));
         // A program may have changed the option without the flag.
         limit.has_fixed_log =
             settings.has_fixed_log || settings.log_bytes_max != base.core.log_bytes_max;
@@ -54,7 +50,8 @@ pub(crate) fn runtime_options(settings: &Settings) -> Options {
         replaces_cluster: settings.replaces_cluster,
         bump_revision: settings.bump_revision,
         quota_bytes: settings.quota_bytes,
-        has_default_quota: settings.has_default_quota,
+        // A default quota that the directory has kept from a larger machine is not a choice.
+        default_quota_bytes: settings.quota_bytes.filter(|_| settings.has_default_quota),
         memory,
         auto_compaction: settings.v3.auto_compaction,
         core,

@@ -334,7 +334,7 @@ fn fill_memory(member: &mut Member, value_bytes: usize) -> u64 {
     const QUOTA: u64 = 200_000;
     member.update_policy(|policy| {
         policy.quota_bytes = Some(QUOTA);
-        policy.memory = Some(MemoryLimit::new(0, 0).holding(QUOTA, None));
+        policy.memory = Some(MemoryLimit::new(0, 0).holding(QUOTA));
     });
     let write = |number| set_sized(&format!("/keys/{number}"), value_bytes);
     let count = (0..)
@@ -361,7 +361,7 @@ fn small_keys_are_refused_when_they_fill_the_memory_and_large_ones_at_the_quota(
 fn a_member_with_more_keys_than_memory_takes_overwrites_and_deletes() {
     let mut member = Member::single(Config::default());
     fill_memory(&mut member, 32);
-    let limit = MemoryLimit::new(0, 0).holding(1_000, None);
+    let limit = MemoryLimit::new(0, 0).holding(1_000);
     member.update_policy(|policy| policy.memory = Some(limit));
     assert_over_quota(&mut member, set("/new"));
     member.write(set_sized("/keys/0", 32)).unwrap();

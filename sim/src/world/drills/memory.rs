@@ -99,7 +99,7 @@ impl Drill {
             log_bytes_max: full.log_bytes_max / SCALE,
             ..full
         };
-        let mut memory = MemoryLimit::new(TOTAL_BYTES as u64, 0).holding(QUOTA_BYTES as u64, None);
+        let mut memory = MemoryLimit::new(TOTAL_BYTES as u64, 0).holding(QUOTA_BYTES as u64);
         memory.reserved_bytes = (CLIENT_BYTES + PROCESS_BYTES) as u64;
         memory.full_room_bytes /= SCALE as u64;
         (policy.memory, policy.quota_bytes) = (Some(memory), Some(QUOTA_BYTES as u64));
