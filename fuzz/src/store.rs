@@ -212,7 +212,7 @@ impl Harness {
         }
         let changes = self.store.take_changes();
         let rows = changes.encode().count();
-        assert!(changes.len() >= rows, "`len` bounds the encoded rows");
+        assert_eq!(changes.len(), rows, "`len` counts the encoded rows");
         if !succeeds {
             self.failed_checkpoint = Some(changes);
             return;

@@ -86,17 +86,18 @@ impl Changes {
         })
     }
 
-    /// The most rows that [`split`](Self::split) yields: a measure of the work.
+    /// How many rows [`split`](Self::split) yields: a measure of the work. It sorts the deletions,
+    /// so call it outside the driver's event loop.
     #[must_use]
     pub fn len(&self) -> usize {
         let removed: usize = self.closed.iter().map(|slice| slice.stored).sum();
-        self.rows.len() + removed + self.history.len()
+        self.rows.iter().count() + removed + self.history.len()
     }
 
     /// Whether there is nothing to write.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.rows.is_empty() && self.len() == 0
     }
 }
 

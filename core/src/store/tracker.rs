@@ -103,7 +103,7 @@ impl Written {
 impl ChangedRows {
     /// The changes, sorted by key and without duplicates. `None` deletes a row.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&RowKey, Option<&Written>)> {
-        let mut erased = Vec::with_capacity(self.len() - self.written.len());
+        let mut erased = Vec::with_capacity(self.erased.iter().map(Vec::len).sum());
         erased.extend(self.erased.iter().flatten());
         erased.sort_unstable();
         erased.dedup();
@@ -120,16 +120,10 @@ impl ChangedRows {
         })
     }
 
-    /// An upper bound on the number of changes.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.written.len() + self.erased.iter().map(Vec::len).sum::<usize>()
-    }
-
     /// Whether no row has changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.written.is_empty() && self.erased.is_empty()
     }
 
     pub(super) fn write(&mut self, key: RowKey, row: Row) {
