@@ -91,7 +91,7 @@ impl Changes {
     #[must_use]
     pub fn len(&self) -> usize {
         let removed: usize = self.closed.iter().map(|slice| slice.stored).sum();
-        self.rows.iter().count() + removed + self.history.len()
+        self.rows.len() + removed + self.history.len()
     }
 
     /// Whether there is nothing to write.

@@ -120,6 +120,12 @@ impl ChangedRows {
         })
     }
 
+    /// The number of changes. It sorts the deletions.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.iter().count()
+    }
+
     /// Whether no row has changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -306,8 +306,9 @@ fn only_a_new_cluster_reserves_the_first_indexes() {
         let write = member.propose(set("/a"));
         member.settle();
         assert_eq!(member.changed_index(write), V2Index(expected_index));
-        let usage = member.store().usage(b"/");
-        assert_eq!(usage.keys, 1, "only /a exists");
+        let records = member.store().snapshot().into_blank_backup();
+        let paths = Vec::from_iter(records.filter_map(|it| Some(it.node()?.path.to_string())));
+        assert_eq!(paths, ["/a"], "no other key or directory exists");
     }
 }
 

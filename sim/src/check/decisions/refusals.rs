@@ -7,6 +7,7 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_core::membership::ClusterFormat;
 use quorate_core::membership::MembershipChange;
 use quorate_core::replica::{Impairment, Input, Reply};
 use quorate_core::store::{Command, Content, GuardedWrite, Operation, Put, Refusal, When};
@@ -373,7 +374,9 @@ impl Checks {
             Some(Impairment::Isolated) => false,
             // Waiting for a cold value delays what it applies.
             Some(Impairment::Lagging) => {
-                is_behind || replica.store().applied().index < raft.committed()
+                let store = replica.store();
+                let may_wait = store.cluster_format() >= ClusterFormat::V6;
+                is_behind || may_wait && store.applied().index < raft.committed()
             }
             Some(Impairment::StalledByFullDisk) => is_behind && record.is_disk_full,
             Some(Impairment::DiskFull) => record.is_disk_full,

@@ -223,8 +223,8 @@ impl SnapshotIo<'_> {
         // Reuse is required only with ample space, and if no snapshot has failed verification.
         let has_space =
             (storage.files.volume("/history".as_ref())).is_some_and(|it| it.available / 2 > total);
-        let may_be_corrupt =
-            storage.running().has_refused_snapshot || !storage.hits().values.is_empty();
+        let may_lack_values = header.packing.is_some() && !storage.hits().values.is_empty();
+        let may_be_corrupt = storage.running().has_refused_snapshot || may_lack_values;
         if !self.checks.is_enabled() || !has_space || may_be_corrupt {
             return Ok(());
         }

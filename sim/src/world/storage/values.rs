@@ -1,6 +1,6 @@
 //! Reads cold values, and checks that this fails only for a reason.
 //!
-//! * **F7.** A cold value can be read, unless a fault has hit it, or a snapshot, a purge or a lack
+//! * **F8.** A cold value can be read, unless a fault has hit it, or a snapshot, a purge or a lack
 //!   of space has ended the view that refers to it.
 //!
 //! The checkers read every store too, and must neither fail nor reveal corruption to its member. So
@@ -152,9 +152,9 @@ impl Storages {
             || reads.failures.iter().all(|(index, _)| hit.contains(index))
     }
 
-    /// F7, for the reads of a running member.
+    /// F8, for the reads of a running member.
     pub(in crate::world) fn check_reads(&self, node_index: usize, reads: &DiskReads) -> Verdict {
-        ensure(self.excuses(node_index, reads), "F7", &[node_index], || {
+        ensure(self.excuses(node_index, reads), "F8", &[node_index], || {
             format!(
                 "n{node_index} cannot read {:?}, which no fault has hit",
                 reads.failures
@@ -162,13 +162,13 @@ impl Storages {
         })
     }
 
-    /// F7, for a store that was just loaded. Returns whether a fault has destroyed a value of it.
+    /// F8, for a store that was just loaded. Returns whether a fault has destroyed a value of it.
     pub(super) fn lacks_values(&self, node_index: usize, store: &Store) -> Result<bool, Violation> {
         let (_, reads) = self.oracle.on_disk(|| store.verify_values());
         let hit = reads.has_failed().then(|| self[node_index].hits().values);
         let mut failures = reads.failures.iter();
         let unexpected = failures.find(|it| hit.as_ref().is_some_and(|hit| !hit.contains(&it.0)));
-        ensure(unexpected.is_none(), "F7", &[node_index], || {
+        ensure(unexpected.is_none(), "F8", &[node_index], || {
             format!("the checkpoint of n{node_index} lacks {unexpected:?}, which no fault has hit")
         })?;
         Ok(reads.has_failed())
