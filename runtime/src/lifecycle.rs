@@ -351,6 +351,8 @@ fn run(
             let stopped = if options.drive_on_runtime || options.drive_on_peer_thread {
                 run_as_task(driver, runtime)?
             } else {
+                // The driver reads cold values and frees large deletes on that runtime's threads.
+                let _entered = runtime.enter();
                 Some(driver.run_blocking()?)
             };
             if let Some((replica, transport)) = stopped {
