@@ -43,6 +43,15 @@ impl Value {
         })
     }
 
+    /// Whether another handle keeps these bytes in memory too, as the store does for its values.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        match &self.0 {
+            Storage::Small(bytes) => Arc::strong_count(bytes) > 1,
+            Storage::Large(bytes) => Arc::strong_count(bytes) > 1,
+        }
+    }
+
     /// The bytes in a single allocation. That copies those of a large value.
     pub(crate) fn into_shared(self) -> Arc<[u8]> {
         match self.0 {

@@ -115,6 +115,20 @@ impl MemoryLimit {
         }
     }
 
+    /// The cold values that one response may load, beside a store of `live_bytes`.
+    ///
+    /// A store that fits in the cache can be read at once. Its values are cold only after a start,
+    /// so a read that the client budget refuses succeeds later. A larger store stays cold, and its
+    /// limit must be one that the budget grants: half of it, since the keys need memory too.
+    fn loaded_bytes_max(self, live_bytes: u64) -> Option<u64> {
+        let data_bytes_max = self.data_bytes_max?;
+        let client_bytes = self.reserved_bytes.saturating_sub(PROCESS_BYTES);
+        Some(match self.cache_bytes_max {
+            Some(cache_bytes) if live_bytes > cache_bytes => data_bytes_max.min(client_bytes / 2),
+            Some(_) | None => data_bytes_max,
+        })
+    }
+
     /// The sixteenths of their full sizes that the log and the caches get beside this much data.
     fn shares(self, data_bytes: u64) -> usize {
         // A fifth is lost to the allocator.
@@ -198,8 +212,8 @@ impl Replica {
         self.schedule.limit_to(self.memory.checkpoint_bytes_max);
         self.watches.set_cold_slices_max(self.memory.cold_slices);
         self.store.thresholds.view_bytes_max = self.memory.view_bytes;
-        // Whatever would fit in memory as the whole store can also be read at once.
-        let loaded = self.policy.memory.and_then(|it| it.data_bytes_max);
+        let live_bytes = self.store.live_bytes();
+        let loaded = (self.policy.memory).and_then(|it| it.loaded_bytes_max(live_bytes));
         let limit = self.policy.thresholds.loaded_bytes_max;
         self.store.thresholds.loaded_bytes_max = loaded.map_or(limit, |it| it.min(limit));
     }

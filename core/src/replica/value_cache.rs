@@ -57,11 +57,17 @@ impl ValueCache {
 
 impl Replica {
     /// The memory for values that could be cold.
+    ///
+    /// As the store outgrows the limit, that falls to a half. Reads then allocate the values that
+    /// they return, and the allocator keeps much of that memory for a while.
     fn cache_room(&self) -> u64 {
         let limit = self.policy.memory.and_then(|it| it.cache_bytes_max);
         // Without files, an evicted value could not be read again.
         let limit = limit.filter(|_| self.store.source().files().is_some());
-        limit.map_or(u64::MAX, |it| it.saturating_sub(self.store.memory_bytes()))
+        limit.map_or(u64::MAX, |limit| {
+            let excess = self.store.live_bytes().saturating_sub(limit);
+            (limit - excess.min(limit / 2)).saturating_sub(self.store.memory_bytes())
+        })
     }
 
     fn cache_target(&self) -> u64 {

@@ -46,7 +46,7 @@ impl LargeResult {
     ) -> Self {
         let slots = if outcome.reads_disk() {
             &node.shared.v3.history_scans
-        } else if outcome.small_read_bytes().is_some() {
+        } else if outcome.is_small_read() {
             &node.shared.v3.value_reads
         } else {
             &node.shared.v3.scans
@@ -60,10 +60,11 @@ impl LargeResult {
         }
     }
 
-    /// `reserve` waits for the memory of the result, or refuses it.
+    /// `reserve` waits for the memory of the result, or refuses it. It gets
+    /// [`Outcome::evaluation_bytes`] and [`Outcome::loaded_result_bytes`].
     pub(super) async fn build<C: Send + 'static, F: Future<Output = Option<C>> + Send + 'static>(
         self,
-        (owner, reserve): (Owner, impl FnOnce(usize) -> F + Send + 'static),
+        (owner, reserve): (Owner, impl FnOnce(usize, usize) -> F + Send + 'static),
     ) -> Built<C> {
         // A write is already applied, so it cannot be refused.
         if self.read.is_some() && self.slots.is_full_for(&owner, QUEUED_SCANS_MAX) {
@@ -79,19 +80,21 @@ impl LargeResult {
     async fn run<C: Send + 'static, F: Future<Output = Option<C>>>(
         mut self,
         owner: Owner,
-        reserve: impl FnOnce(usize) -> F,
+        reserve: impl FnOnce(usize, usize) -> F,
     ) -> Built<C> {
         let slot = self.slot(owner.clone()).await?;
         let (header, outcome) = self.take_snapshot().await?;
-        let (bytes, outcome) = match outcome.small_read_bytes() {
-            Some(bytes) => (bytes, outcome),
-            None => {
-                let measured = spawn_blocking(move || (outcome.evaluation_bytes(), outcome));
-                measured.await.or(Err(RequestError::Dropped))?
-            }
+        let is_small = outcome.is_small_read();
+        let measure = move || {
+            let sizes = (outcome.evaluation_bytes(), outcome.loaded_result_bytes());
+            (sizes, outcome)
+        };
+        let ((bytes, loaded_result_bytes), outcome) = match is_small {
+            true => measure(),
+            false => (spawn_blocking(measure).await).or(Err(RequestError::Dropped))?,
         };
         self.snapshot = Some((header, outcome));
-        let mut reserving = pin!(reserve(bytes));
+        let mut reserving = pin!(reserve(bytes, loaded_result_bytes));
         let (slot, reservation) = tokio::select! {
             biased;
             reservation = &mut reserving => (slot, reservation),

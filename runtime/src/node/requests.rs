@@ -142,7 +142,7 @@ impl Node {
         admitted: Option<Index>,
     ) -> Result<(V3Response, Option<C>), V3Error>
     where
-        R: FnOnce(usize) -> F + Send + 'static,
+        R: FnOnce(usize, usize) -> F + Send + 'static,
         F: Future<Output = Option<C>> + Send + 'static,
         C: Send + 'static,
     {

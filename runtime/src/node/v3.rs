@@ -57,7 +57,7 @@ impl Node {
     /// # Errors
     /// See [`V3Error`]. After `Dropped` or `ResultLost`, a write may have been applied.
     pub async fn v3(&self, call: Call, admitted: Option<Index>) -> Result<V3Response, V3Error> {
-        let reader = || (Owner::Client(None), |_| async { Some(()) });
+        let reader = || (Owner::Client(None), |_, _| async { Some(()) });
         Ok(self.v3_reserving(reader, call, admitted).await?.0)
     }
 

@@ -202,7 +202,7 @@ async fn a_large_read_waits_beyond_the_request_timeout_and_drops_an_outdated_sna
         write(&node, &format!("/a/{number}"), "").await;
     }
     let writer = node.clone();
-    let reserve = move |_| async move {
+    let reserve = move |_, _| async move {
         for _ in 0..12 {
             write(&writer, "/a/0", &"x".repeat(1 << 20)).await;
         }

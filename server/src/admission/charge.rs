@@ -273,11 +273,17 @@ impl Charge {
 
     /// Sets the size, and waits for any growth.
     pub(crate) async fn set(&mut self, kind: ChargeKind, bytes: usize) -> Result<(), Refused> {
+        self.grow_to(kind, bytes).await?;
+        self.resize(bytes);
+        Ok(())
+    }
+
+    /// Waits until the size is at least `bytes`.
+    pub(crate) async fn grow_to(&mut self, kind: ChargeKind, bytes: usize) -> Result<(), Refused> {
         if bytes > self.bytes {
             self.holder.account().hold(kind, bytes - self.bytes).await?;
             self.bytes = bytes;
         }
-        self.resize(bytes);
         Ok(())
     }
 

@@ -12,8 +12,9 @@ use quorate_runtime::internal::Owner;
 use quorate_runtime::{V3Error, V3Response};
 use tonic::Result;
 
-use super::call::{Ack, Call};
+use super::call::{Ack, Call, Format};
 use super::error;
+use super::wire::grpc::Encoding;
 use crate::admission::{Charge, ChargeKind, Record, rules};
 use crate::auth::caller::certificate_name;
 use crate::auth::driver;
@@ -56,7 +57,7 @@ pub(super) async fn execute_charged(
             return Either::Right(submit_under_limits(call, permit, &request, weight).boxed());
         }
         let (attempt, admitted) = permit.into_call(request.clone());
-        let reader = || result_reader(call.owner(), &call.record);
+        let reader = || result_reader(call.owner(), &call.record, call.format);
         let submission = call.node.v3_reserving(reader, attempt, admitted);
         Either::Left(submission.inspect(move |_| drop(turn)))
     };
@@ -84,9 +85,11 @@ async fn submit_under_limits(
     rules::pace(&call.node, &call.record, demand).await?;
     let has_quota = Quotas::apply_to_call(auth.rules(), request);
     let (node, record, owner) = (call.node.clone(), call.record.clone(), call.owner());
+    let format = call.format;
     let submission = async move {
-        let submit =
-            |attempt| node.v3_reserving(|| result_reader(owner, &record), attempt, admitted);
+        let submit = |attempt| {
+            node.v3_reserving(|| result_reader(owner, &record, format), attempt, admitted)
+        };
         if has_quota {
             rules::write_v3(&node, &record, attempt, submit).await
         } else {
@@ -117,17 +120,25 @@ async fn submit_under_limits(
 fn result_reader(
     owner: Owner,
     record: &Record,
+    format: Format,
 ) -> (
     Owner,
-    impl FnOnce(usize) -> BoxFuture<'static, Option<Charge>> + Send + use<>,
+    impl FnOnce(usize, usize) -> BoxFuture<'static, Option<Charge>> + Send + use<>,
 ) {
     let (record, replied) = (record.clone(), record.age());
     record.facts(|facts| facts.replied = Some(replied));
-    let reserve = move |bytes| async move {
+    let reserve = move |bytes: usize, loaded_result_bytes| async move {
+        // Uncompressed gRPC is encoded piece by piece as it is sent.
+        let bytes = match format {
+            Format::Grpc(Encoding::Identity) => bytes,
+            Format::Grpc(Encoding::Gzip) | Format::Json(_) => {
+                bytes.saturating_add(format.encoding_bytes(loaded_result_bytes, 0))
+            }
+        };
         record.on_wait(replied);
         record.reserve(ChargeKind::Brief, bytes).await.ok()
     };
-    (owner, move |bytes| reserve(bytes).boxed())
+    (owner, move |bytes, loaded| reserve(bytes, loaded).boxed())
 }
 
 /// Records the key and the submission time of a request, for `top` and the log of slow requests. A

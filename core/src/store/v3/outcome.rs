@@ -136,12 +136,13 @@ impl Part {
         }
     }
 
-    /// The memory that evaluating it takes, unless it is a deferred range.
-    fn evaluation_bytes(&self) -> u64 {
+    /// The memory that evaluating it takes, unless it is a deferred range. It loads nothing if its
+    /// cold values exceed `loaded_bytes_max`.
+    fn evaluation_bytes(&self, loaded_bytes_max: u64) -> u64 {
         let handles = size_of::<KeyValue>() as u64;
         match self {
             Self::Ready(_) | Self::Branch { .. } | Self::Deferred { .. } => 0,
-            Self::Cold(partial) => partial.cold_bytes(),
+            Self::Cold(partial) => loaded(partial.cold_bytes(), loaded_bytes_max),
             Self::Deleted { records, .. } => {
                 // The allocations of a name and a value take about as much again as their handles.
                 let copied = |it: &Record| it.shared().map_or(it.payload_bytes(), |_| 0);
@@ -153,9 +154,20 @@ impl Part {
             Self::Detached { previous, .. } => {
                 let keys = previous.iter().flat_map(|it| it.0.range(&it.1));
                 let cold = |key: &Key| key.value.cold().map_or(0, |it| u64::from(it.length));
-                keys.map(|(_, key)| handles + cold(key)).sum()
+                let sizes = keys.map(|(_, key)| cold(key));
+                let (count, bytes) = sizes.fold((0, 0), |(count, sum), it| (count + 1, sum + it));
+                count * handles + loaded(bytes, loaded_bytes_max)
             }
         }
+    }
+}
+
+/// What a result with `cold_bytes` loads. Beyond `bytes_max`, it fails before it loads any.
+const fn loaded(cold_bytes: u64, bytes_max: u64) -> u64 {
+    if cold_bytes <= bytes_max {
+        cold_bytes
+    } else {
+        0
     }
 }
 
@@ -242,7 +254,8 @@ impl Outcome {
 
     /// The memory that [`evaluate`](Self::evaluate) needs for its ranges, judged by the current
     /// keys. Both branches of a transaction count. Keys and resident values are shared with the
-    /// store.
+    /// store. Cold values count only as far as they may be loaded: a client must learn that its
+    /// result is too large, and not that memory is short, which it would retry.
     #[must_use]
     pub fn evaluation_bytes(&self) -> usize {
         let (mut results, mut temporary, mut others) = (0_usize, 0, 0);
@@ -250,7 +263,13 @@ impl Outcome {
         let mut add = |range: &Range, source: &Source| {
             results = results.saturating_add(range.result_bytes(&source.start.keys));
             if source.start.has_cold {
-                cold += range.cold_bytes(&source.start.keys);
+                let (keys, max) = (&source.start.keys, source.loaded_bytes_max);
+                let bytes = match source.history.is_empty() {
+                    true => loaded(range.cold_bytes(keys), max),
+                    // At a past revision, the range may have been small enough.
+                    false => range.cold_bytes(keys),
+                };
+                cold = max.min(cold + bytes);
             }
             temporary = range.temporary_bytes(&source.start.keys).max(temporary);
         };
@@ -258,7 +277,7 @@ impl Outcome {
             Body::Ready(_) => {}
             Body::Written(written) => {
                 for part in &written.parts {
-                    others += part.evaluation_bytes();
+                    others += part.evaluation_bytes(written.loaded_bytes_max);
                     if let Part::Deferred { range, source, .. } = part {
                         add(range, source);
                     }
@@ -279,6 +298,36 @@ impl Outcome {
         results.saturating_add(temporary).saturating_add(others)
     }
 
+    /// If a read loads cold values, the size of all values that it returns, judged by the current
+    /// keys. A driver that copies them must reserve that memory beforehand: reads that each hold
+    /// their values while they wait for more would block each other.
+    #[must_use]
+    pub fn loaded_result_bytes(&self) -> usize {
+        let of_range = |range: &Range, source: &Source| {
+            let keys = &source.start.keys;
+            match source.start.has_cold
+                && loaded(range.cold_bytes(keys), source.loaded_bytes_max) > 0
+            {
+                true => range.sum_of_returned(keys, |key| key.value.len() as u64),
+                false => 0,
+            }
+        };
+        let (Body::Read(read), mut bytes) = (&self.body, 0) else {
+            return 0;
+        };
+        match &**read {
+            Read::Cold(partial, _) => bytes = partial.value_bytes(),
+            Read::Range(range, source) => bytes = of_range(range, source),
+            Read::Txn(op, source) => op.visit(&mut |op| {
+                if let Op::Range(range) = op {
+                    bytes += of_range(range, source);
+                }
+            }),
+            Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => {}
+        }
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
     /// Whether [`evaluate`](Self::evaluate) may load history slices.
     #[must_use]
     pub fn reads_disk(&self) -> bool {
@@ -296,11 +345,10 @@ impl Outcome {
         }
     }
 
-    /// If this is a small read that lacks only cold values, their size.
+    /// Whether this is a small read that lacks only cold values.
     #[must_use]
-    pub fn small_read_bytes(&self) -> Option<usize> {
-        let is_small = matches!(&self.body, Body::Read(read) if matches!(**read, Read::Cold(..)));
-        is_small.then(|| self.evaluation_bytes())
+    pub fn is_small_read(&self) -> bool {
+        matches!(&self.body, Body::Read(read) if matches!(**read, Read::Cold(..)))
     }
 
     /// Adds the cold keys of a small read to `keys`, since they may soon be read again.

@@ -153,6 +153,14 @@ impl Partial {
         lengths.sum()
     }
 
+    /// The size of the values of a range, once they are loaded.
+    pub(super) fn value_bytes(&self) -> u64 {
+        let OpResult::Range { kvs, .. } = &self.result else {
+            return self.cold_bytes();
+        };
+        self.cold_bytes() + kvs.iter().map(|it| it.value.len() as u64).sum::<u64>()
+    }
+
     /// Adds the cold keys of a range to `keys`.
     pub(super) fn find_cold_keys(&self, keys: &mut ColdKeys) {
         if let OpResult::Range { kvs, .. } = &self.result {

@@ -75,9 +75,15 @@ impl Range {
 
     /// The size of the cold values that reading the range holds in memory together.
     pub(super) fn cold_bytes(&self, keys: &Keys) -> u64 {
-        let cold = |key: &Key| key.value.cold().map_or(0, |it| u64::from(it.length));
+        self.sum_of_returned(keys, |key| {
+            key.value.cold().map_or(0, |it| it.length.into())
+        })
+    }
+
+    /// An upper bound on the sum of `size` over the keys whose values the range returns.
+    pub(super) fn sum_of_returned(&self, keys: &Keys, size: impl Fn(&Key) -> u64) -> u64 {
         if self.sorts_by_value() {
-            let sizes = keys.range(&self.keys).map(|(_, key)| cold(key));
+            let sizes = keys.range(&self.keys).map(|(_, key)| size(key));
             let (sum, largest) = sizes.fold((0, 0), |(sum, max), it| (sum + it, it.max(max)));
             return sum.min(largest.saturating_mul(self.max_keys() as u64));
         }
@@ -87,7 +93,7 @@ impl Range {
             self.select(keys)
         };
         (found.iter().take(self.max_keys()))
-            .map(|(_, key)| cold(key))
+            .map(|(_, key)| size(key))
             .sum()
     }
 

@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::{Impairment, Input, MemoryLimit, ReplyBody};
-use quorate_core::store::{Consistency, Refusal};
+use quorate_core::store::v3::{Error, KeyRange, Op, Range, Request};
+use quorate_core::store::{Consistency, HistoryLost, Refusal};
 use quorate_core::{Config, NodeId, RequestError};
 use quorate_core_testing::{Checkpoint, Files};
 
@@ -64,9 +65,10 @@ fn a_start_fills_the_cache_and_a_lower_limit_empties_it() {
     assert_eq!(member.store().cached_bytes(), 10 * VALUE_BYTES as u64);
 
     let keys_bytes = member.store().memory_bytes();
-    limit_cache(&mut member, keys_bytes + 4 * VALUE_BYTES as u64);
+    // The store is far larger than this limit, so half of it applies.
+    limit_cache(&mut member, 2 * (keys_bytes + 2 * VALUE_BYTES as u64));
     serve_reads(&mut member);
-    assert_eq!(member.store().cold_key_count(), 7);
+    assert_eq!(member.store().cold_key_count(), 9);
     assert_eq!(member.store().hash(), hash);
 }
 
@@ -83,6 +85,30 @@ fn a_write_that_needs_a_cold_value_delays_no_other() {
     };
     let previous = event.previous.as_ref().and_then(|it| it.value.as_ref());
     assert_eq!(previous.map(|value| value.len()), Some(VALUE_BYTES));
+}
+
+#[test]
+fn a_range_beyond_half_the_client_budget_is_refused_without_waiting_for_its_memory() {
+    let (mut member, _files) = cold_member(0);
+    let mut limit = MemoryLimit::new(1 << 30, 10 * VALUE_BYTES as u64).holding(1 << 20);
+    limit.cache_bytes_max = Some(0);
+    member.update_policy(|policy| {
+        (policy.memory, policy.thresholds.inline_read_keys) = (Some(limit), 1);
+    });
+    for (limit, loaded_values, error) in [(5, 5, None), (6, 0, Some(Error::TooManyValues))] {
+        let keys = KeyRange::new(b"/", b"0");
+        let read = member.call(Request::Kv(Op::Range(Range {
+            limit,
+            ..keys.into()
+        })));
+        member.settle();
+        let Ok(ReplyBody::V3(outcome)) = member.result(read) else {
+            panic!("a v3 read has an outcome");
+        };
+        assert_eq!(outcome.evaluation_bytes() / VALUE_BYTES, loaded_values);
+        assert_eq!(outcome.loaded_result_bytes(), loaded_values * VALUE_BYTES);
+        assert_eq!(outcome.evaluate(|_| Err(HistoryLost)).0.err(), error);
+    }
 }
 
 #[test]

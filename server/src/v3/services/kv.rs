@@ -88,7 +88,7 @@ async fn respond_large(call: &Call, evaluated: Evaluated) -> Result<Unary> {
     if matches!(format, Format::Grpc(Encoding::Identity)) {
         let response = call.offload(move || LargeResponse::new(result, header));
         let mut response = Box::new(response.await?);
-        (charge.set(ChargeKind::Brief, response.own_bytes).await).map_err(refusal)?;
+        (charge.grow_to(ChargeKind::Brief, response.own_bytes).await).map_err(refusal)?;
         (call.record.hold_chunks(CHUNK_BYTES).await).map_err(refusal)?;
         response.keep_charged(charge, &call.node);
         return Ok(Unary::Large(response));
@@ -98,7 +98,7 @@ async fn respond_large(call: &Call, evaluated: Evaluated) -> Result<Unary> {
         Ok((format.encoding_bytes(size, count), result))
     };
     let (bytes, result) = call.offload(measure).await?;
-    (charge.set(ChargeKind::Brief, bytes).await).map_err(refusal)?;
+    (charge.grow_to(ChargeKind::Brief, bytes).await).map_err(refusal)?;
     let encode = move || format.encode_direct(&KvResponse(&result, header), Some(charge));
     call.offload(encode).await.map(Unary::Encoded)
 }

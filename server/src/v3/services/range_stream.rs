@@ -31,7 +31,7 @@ pub(crate) async fn range_stream(
     };
     let mut charge = evaluated.charge.unwrap_or_else(|| call.record.charge(0));
     let own_bytes = kvs.capacity() * size_of::<KeyValue>();
-    charge.set(ChargeKind::Brief, own_bytes).await?;
+    charge.grow_to(ChargeKind::Brief, own_bytes).await?;
     call.record.hold_chunks(CHUNK_BYTES).await?;
     let node = call.node.clone();
     let mut last = Some(pb::RangeResponse {
@@ -42,11 +42,7 @@ pub(crate) async fn range_stream(
     });
     // Sampling visits every key, so it runs on a worker thread.
     let start = move || {
-        let outdated = Outdated::of_keys(
-            charge,
-            Sample::of(|| kvs.iter().map(|kv| (kv, kv.value.len()))),
-            &node,
-        );
+        let outdated = Outdated::of_keys(charge, own_bytes, Sample::of(|| kvs.iter()), &node);
         let mut rest = Bulky::new(kvs.into_iter());
         let next = move || {
             let (mut kvs, mut bytes) = (Vec::new(), 0);

@@ -26,7 +26,7 @@ use crate::v3::wire::grpc::{self, Encoding};
 const EVENTS: u32 = 11;
 
 /// The most cold values of a batch that are read at once.
-const LOADED_BYTES_MAX: u64 = 4 << 20;
+const LOADED_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) struct Events {
     /// The fields of each message besides its events.
@@ -40,6 +40,8 @@ pub(crate) struct Events {
     pieces: Pieces,
     /// For the pieces in transit.
     charge: Option<Charge>,
+    /// For the values that `events` has read from disk, which no other watch shares.
+    _loaded: Option<Charge>,
 }
 
 /// A message or a piece of one, and what follows it.
@@ -73,13 +75,19 @@ pub(crate) async fn encode(
         count(call, &batch, events.len(), events.last());
         return Ok((encode_whole(call.format, &response, &events, charge)?, None));
     }
-    let shared = Arc::clone(call);
+    let (shared, mut loaded) = (Arc::clone(call), None);
+    if batch.may_read_disk() {
+        let bytes = length.min(LOADED_BYTES_MAX);
+        // Events cannot be refused. Without a grant, the charge makes the budget evict someone.
+        let granted = Box::pin(call.record.reserve_quietly(ChargeKind::Brief, bytes)).await;
+        loaded = Some(granted.unwrap_or_else(|| call.record.charge(bytes)));
+    }
     let measure = move || {
         // The flag `fragment` takes two bytes.
         let limit = limit.saturating_sub(response.encoded_len() + 2);
         let (mut messages, mut last) = (Vec::<(usize, usize)>::new(), None);
         // If this fails, so does the loop below, whose error names the file.
-        let _ = batch.load(LOADED_BYTES_MAX);
+        let _ = batch.load(LOADED_BYTES_MAX as u64);
         let events_of = move |batch: Batch| {
             let events = batch.into_events();
             events.map(move |event| event.map(wanted).map_err(error::unreadable))
@@ -103,6 +111,7 @@ pub(crate) async fn encode(
             left: 0,
             pieces: Pieces::default(),
             charge: None,
+            _loaded: loaded,
         }))
     };
     Box::pin(async { call.offload(measure).await?.next(call).await }).await

@@ -24,7 +24,7 @@ pub(crate) struct LargeResponse {
     pieces: Pieces,
     /// The length of all chunks.
     pub(crate) length: usize,
-    /// The memory that the response needs while it shares its keys and values with the store.
+    /// The memory that the response needs besides its keys and values.
     pub(crate) own_bytes: usize,
     sample: Sample,
     outdated: Option<Arc<Outdated>>,
@@ -54,19 +54,21 @@ impl LargeResponse {
         // 32 bytes are an allowance for the content of a `Part::Encoded`.
         this.own_bytes += this.parts.len() * (size_of::<Part>() + 32);
         this.sample = Sample::of(|| {
-            this.parts
-                .iter()
-                .flat_map(|part| match part {
-                    Part::Encoded(_) => &[],
-                    Part::Keys(_, kvs) => kvs.as_slice(),
-                })
-                .map(|kv| (kv, kv.value.len()))
+            this.parts.iter().flat_map(|part| match part {
+                Part::Encoded(_) => &[],
+                Part::Keys(_, kvs) => kvs.as_slice(),
+            })
         });
         Ok(this)
     }
 
     pub(crate) fn keep_charged(&mut self, charge: Charge, node: &Node) {
-        self.outdated = Some(Outdated::of_keys(charge, take(&mut self.sample), node));
+        self.outdated = Some(Outdated::of_keys(
+            charge,
+            self.own_bytes,
+            take(&mut self.sample),
+            node,
+        ));
     }
 
     /// Appends a message, and returns its length.
