@@ -6,6 +6,9 @@
 //! alike: the first lowers `slice_bytes`, and the second restores it. They are sent together, since
 //! each write between them would get a slice of its own. If only the first commits, any member
 //! that sees this proposes the second.
+//!
+//! A lone member that has lost a cold value does the same. No snapshot can repair it, and once its
+//! key is overwritten or deleted, only the event in the open slice still needs the value.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -18,6 +21,10 @@ use crate::time::Instant;
 
 /// Less than any event takes, and no value that an operator would choose.
 const CLOSING_SLICE_BYTES: u64 = 7;
+
+/// While a value is lost, slices close at most once in this many election timeouts, since any write
+/// can bring another cold value into the next one.
+const LOST_VALUE_TIMEOUTS: u32 = 10;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct SliceCloser {
@@ -39,7 +46,13 @@ impl Replica {
         if !is_closing {
             self.closer.slice_bytes = Some(settings.slice_bytes);
         }
-        if !(is_lost || is_closing) || now < self.closer.next_at || self.stopping {
+        let may_have_lost_value = self.repairs.is_needed
+            && self.membership().members().len() == 1
+            && self.store.has_cold_open_records();
+        if !(is_lost || is_closing || may_have_lost_value)
+            || now < self.closer.next_at
+            || self.stopping
+        {
             return;
         }
         // The entries repeat the other settings, so those must be the cluster's latest.
@@ -50,7 +63,12 @@ impl Replica {
         if !is_current || self.store.applied().term != term {
             return;
         }
-        self.closer.next_at = now + self.config.election_timeout;
+        let timeouts = if is_lost || is_closing {
+            1
+        } else {
+            LOST_VALUE_TIMEOUTS
+        };
+        self.closer.next_at = now + self.config.election_timeout * timeouts;
         if self.is_changing_settings() {
             return;
         }

@@ -144,7 +144,11 @@ impl Store {
     /// Whether a key or an event of the open slice has a value that is only on disk.
     #[must_use]
     pub fn has_cold_values(&self) -> bool {
-        self.cold_key_count() > 0 || self.history.has_cold_open_records()
+        self.cold_key_count() > 0 || self.has_cold_open_records()
+    }
+
+    pub(crate) const fn has_cold_open_records(&self) -> bool {
+        self.history.has_cold_open_records()
     }
 
     /// Wraps the value of the write in progress.

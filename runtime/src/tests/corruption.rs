@@ -4,6 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate_core::EndReason;
+use quorate_core::membership::ClusterFormat;
+use quorate_core::store::v3::{self as kv, KeyRange, Op, Request};
 
 use super::directory::refusal;
 use super::*;
@@ -159,10 +161,19 @@ async fn a_lost_slice_is_reported_to_the_watches_that_need_it() {
 }
 
 /// The overwritten value is in the newest history, which is stored with the tables and covered by
-/// the state hash. The member must start all the same.
+/// the state hash. In cluster format 5, a start reads it. The member must start all the same.
 #[tokio::test]
 async fn a_corrupt_overwritten_value_costs_only_the_history_before_the_start() {
-    let (scratch, node, running) = open_new().await;
+    let open = async |directory: &FilePath| {
+        let options = Options {
+            cluster_format: ClusterFormat::V5,
+            ..options(directory)
+        };
+        let opened = open_with(options, DiskSpace::default()).await;
+        opened.expect("the member starts")
+    };
+    let scratch = Scratch::new();
+    let (node, running) = open(scratch.path()).await;
     let values = ["old", "new"].map(|text| text.repeat(1000));
     for round in 0..40 {
         // Enough for the log to be trimmed, and for the cluster format to allow value files.
@@ -199,6 +210,40 @@ async fn a_corrupt_overwritten_value_costs_only_the_history_before_the_start() {
         }
         running.stop().await.expect("a clean shutdown");
     }
+}
+
+#[tokio::test]
+async fn a_lone_member_remembers_a_lost_value_until_its_key_is_deleted() {
+    let scratch = Scratch::new();
+    let (_, running) = open_with_a_stored_value(&scratch, &DiskSpace::default()).await;
+    running.stop().await.expect("a clean shutdown");
+    let directory = scratch.path().join("tables.1/values");
+    let file = directory.join(&files_below(&directory)[0]);
+    Corruption::Flip { at: 100, mask: 1 }.apply(&file);
+    let marker = file.with_extension("lost");
+
+    // `open` would list the key, which fails.
+    let start = async || {
+        let started = start_in(options(scratch.path()), DiskSpace::default().disk()).await;
+        let (node, running) = started.expect("the member starts");
+        eventually("a leader", async || node.catch_up().await.ok()).await;
+        (node, running)
+    };
+    let (_, running) = start().await;
+    eventually("the marker", async || marker.exists().then_some(())).await;
+    let error = running.stop().await.expect_err("the value is still lost");
+    assert!(error.to_string().contains("a value is lost"), "{error}");
+
+    let (node, running) = start().await;
+    let delete = Op::Delete(kv::Delete {
+        keys: KeyRange::new(b"/key", b""),
+        prev_kv: false,
+    });
+    let deleted = node.v3(Request::Kv(delete).into(), None).await;
+    deleted.expect("a v3 delete needs no value");
+    let is_repaired = async || (!marker.exists() && !file.exists()).then_some(());
+    eventually("the corrupt file is deleted", is_repaired).await;
+    running.stop().await.expect("a clean shutdown");
 }
 
 /// Starts a member whose log is trimmed, and whose first value file has a live value.

@@ -23,7 +23,8 @@ use crate::tables::Tables;
 
 const REPAIRING: &str = "do not restart this member until it has repaired that from memory";
 const LOST_VALUE: &str = "a snapshot from the leader repairs that; without other members, \
-                          overwrite or delete the key through the v3 API, or restore a backup";
+                          restore a backup, or use the v3 API to overwrite or delete the keys \
+                          that the log names";
 const RESCUE: &str = "this member takes no writes and does not vote until the same files are back; \
                       if they are gone, run `quoratectl snapshot save --allow-stale` against it \
                       before it stops";

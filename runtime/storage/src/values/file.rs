@@ -20,6 +20,8 @@ use crate::disk::{Disk, File, Mode, read_range};
 use crate::error::is_unreadable;
 
 pub(super) const UNFINISHED: &str = ".new";
+/// The suffix of an empty file, which marks a value file as having lost a value.
+pub(super) const LOST: &str = ".lost";
 const MAGIC: [u8; 4] = *b"qrv1";
 const TRAILER_BYTES: u64 = 16;
 /// `peek` reads this much of the list: enough for two varints, the count and the first v2 index.

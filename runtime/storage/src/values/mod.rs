@@ -81,8 +81,8 @@ struct State {
     corrupt_files: BTreeSet<u32>,
     is_history_suspect: bool,
     are_rows_suspect: bool,
-    /// Whether a writer has had to refer to a cold value that is unreadable.
-    has_lost_value: bool,
+    /// The unreadable cold values that writers have had to refer to.
+    lost_values: HashSet<ValueId>,
     /// Whether a snapshot has replaced these files, which are then deleted.
     is_replaced: bool,
     retired: Vec<Arc<Retired>>,
@@ -116,6 +116,12 @@ impl Values {
     pub(crate) fn open(disk: &Disk, tables: &Path) -> io::Result<Self> {
         let values = Self::open_read_only(disk, tables)?;
         values.remove_unfinished()?;
+        for name in values.names()? {
+            let marked = name.strip_suffix(file::LOST).and_then(file::number_of);
+            marked
+                .into_iter()
+                .for_each(|it| values.note_corrupt_file(it));
+        }
         // The previous process may have created the subdirectory, and been killed before it synced
         // the parent. A power loss could then still remove the subdirectory.
         if disk.exists(&values.directory)? {
@@ -362,9 +368,23 @@ impl Values {
         self.lock().are_rows_suspect
     }
 
-    /// Whether a writer has referred to an unreadable value since the last call.
-    pub(crate) fn take_has_lost_value(&self) -> bool {
-        mem::take(&mut self.lock().has_lost_value)
+    /// The unreadable values that writers have referred to since the last call.
+    pub(crate) fn take_lost_values(&self) -> HashSet<ValueId> {
+        mem::take(&mut self.lock().lost_values)
+    }
+
+    /// Leaves a marker beside each corrupt file. A start reads no value, and would otherwise be
+    /// healthy until something needs the lost one again.
+    pub(crate) fn mark_corrupt_files(&self) -> io::Result<()> {
+        let numbers = self.lock().corrupt_files.clone();
+        for number in numbers {
+            let marker = self.marker(number);
+            if self.disk.exists(&self.path(number))? && !self.disk.exists(&marker)? {
+                self.disk.open(&marker, Mode::CreateNew)?;
+                self.disk.sync_directory(&self.directory)?;
+            }
+        }
+        Ok(())
     }
 
     /// Why the latest read of a cold value has failed. It names the file.
@@ -469,7 +489,11 @@ impl Values {
         {
             state.index.remove(number, indexes, contents.as_deref());
         }
+        let is_corrupt = state.corrupt_files.contains(&number);
         drop(state);
+        if is_corrupt {
+            unless_missing(self.disk.remove_file(&self.marker(number)))?;
+        }
         unless_missing(self.disk.remove_file(&self.path(number)))?;
         unless_missing(self.disk.sync_directory(&self.directory))?;
         let mut state = self.lock();
@@ -535,6 +559,10 @@ impl Values {
 
     fn path(&self, number: u32) -> PathBuf {
         self.directory.join(file::name(number))
+    }
+
+    fn marker(&self, number: u32) -> PathBuf {
+        self.directory.join(file::name(number) + file::LOST)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -161,7 +161,7 @@ impl Writer {
             return Err(error);
         }
         self.finish_file()?;
-        self.values.lock().has_lost_value |= !self.lost.is_empty();
+        self.values.lock().lost_values.extend(self.lost.drain());
         Ok(self.written)
     }
 

@@ -12,6 +12,8 @@ pub(in crate::check) struct LostHistory {
     pub(in crate::check) dropped_through: V2Index,
     /// The last index at which its open slice had lost values, or that of a snapshot's sender.
     open_slice_lost_at: Option<V2Index>,
+    /// Whether it has lost a cold value. Alone, it then closes the open slice too.
+    pub(in crate::check) lacks_values: bool,
     /// The settings during those times, which it repeats in order to close the slice.
     settings: Vec<Settings>,
 }
@@ -24,9 +26,10 @@ impl LostHistory {
     pub(in crate::check) fn observe(&mut self, store: &Store) {
         if store.lost_slice().is_some() {
             self.open_slice_lost_at = self.open_slice_lost_at.max(Some(store.revision()));
-            if !self.settings.contains(store.settings()) {
-                self.settings.push(store.settings().clone());
-            }
+        }
+        let may_close = store.lost_slice().is_some() || self.lacks_values;
+        if may_close && !self.settings.contains(store.settings()) {
+            self.settings.push(store.settings().clone());
         }
         // That slice is dropped in full, however far it has grown until it closed.
         if let Some(at) = self.open_slice_lost_at {

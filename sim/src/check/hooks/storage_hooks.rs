@@ -139,6 +139,12 @@ impl Checks {
         self.check_image(node_index, store)
     }
 
+    pub(crate) fn on_values_lost(&mut self, node_index: usize, is_lost: bool, store: &Store) {
+        let lost = &mut self.machines[node_index].lost;
+        lost.lacks_values = is_lost;
+        lost.observe(store);
+    }
+
     /// Whether checkpoints work at `node_index`: false while it waits to retry one that failed.
     pub(crate) fn has_checkpoints(&self, node_index: usize) -> bool {
         !self.records[node_index].maintenance.is_failing()

@@ -422,7 +422,9 @@ impl Simulation {
                 return self.auditor().maybe_audit(node_index, 100);
             }
             Input::ValuesLost(is_lost) => {
-                self.storages[node_index].running_mut().has_lost_values = *is_lost
+                self.storages[node_index].running_mut().has_lost_values = *is_lost;
+                let store = self.nodes.replica(node_index).store();
+                self.checks.on_values_lost(node_index, *is_lost, store);
             }
             Input::Checkpointed { applied } => {
                 let written = node.running_mut().checkpoint.take();

@@ -11,6 +11,7 @@ mod rewrite;
 mod tests;
 mod values;
 
+use std::collections::HashSet;
 use std::fmt;
 use std::io;
 use std::mem;
@@ -34,6 +35,7 @@ use crate::shared::{CheckpointMail, Defragmentation, LogMail, Report, Shared};
 use crate::snapshot::source::Pins;
 use crate::snapshot::{Incoming, SnapshotSource, Summary};
 use crate::tables::Tables;
+use crate::values::ValueId;
 use crate::values::Writer;
 use progress::Progress;
 use purge::Purge;
@@ -62,6 +64,8 @@ pub struct Checkpointer {
     scrubber: Scrubber,
     /// Whether the checkpoint has a value of which there is no intact copy on disk.
     lacks_values: bool,
+    /// The values whose keys were last logged as lost.
+    logged_lost_values: HashSet<ValueId>,
     /// No rewrite is requested before this time.
     next_rewrite: Instant,
     /// The WAL thread has been notified that a checkpoint lacks disk space.
@@ -106,6 +110,7 @@ impl Checkpointer {
             pending_install: None,
             scrubber: Scrubber::default(),
             lacks_values: false,
+            logged_lost_values: HashSet::new(),
             next_rewrite: Instant::default(),
             is_out_of_space: false,
             reclaimer,
@@ -431,7 +436,7 @@ impl Checkpointer {
                 self.tables()?.ingest(writer, &mut rows)?
             }
         };
-        if values.take_has_lost_value() {
+        if !values.take_lost_values().is_empty() {
             // A repair finds out whether a row lacks it, or only a slice.
             values.suspect_history();
         }

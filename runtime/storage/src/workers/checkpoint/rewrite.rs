@@ -4,12 +4,13 @@
 //! costs as much as a merge, however long history is. A cold value without an intact copy is lost,
 //! and only a snapshot can repair that.
 
+use std::collections::HashSet;
 use std::io;
 use std::mem;
 use std::thread;
 
 use quorate_core::replica::Input;
-use quorate_core::store::Store;
+use quorate_core::store::{Store, Stored};
 use quorate_core::{Index, Instant, LogId};
 use tracing::error;
 
@@ -20,7 +21,10 @@ use crate::rows::TablesError;
 use crate::shared::{Part, Rewrite};
 use crate::snapshot::Summary;
 use crate::tables::Tables;
-use crate::values::Writer;
+use crate::values::{ValueId, Writer};
+
+/// Further keys with a lost value are logged once these are overwritten or deleted.
+const LOGGED_KEYS_MAX: usize = 100;
 
 impl Checkpointer {
     /// Asks the driver for a rewrite, if one is needed and can succeed. Ordinary checkpoints
@@ -91,6 +95,9 @@ impl Checkpointer {
                 ));
             }
         }
+        if self.lacks_values {
+            return Err(format!("{}: a value is lost", self.directory.display()));
+        }
         Ok(self.summary.last().index)
     }
 
@@ -155,14 +162,20 @@ impl Checkpointer {
         let rows = rows.inspect(|_| progress.on_step());
         let values = self.shared.history.values.load_full();
         // So far, only history has been written.
-        if values.take_has_lost_value() | writer.as_mut().is_some_and(Writer::take_has_lost_value) {
+        let is_lost_now = writer.as_mut().is_some_and(Writer::take_has_lost_value);
+        if !values.take_lost_values().is_empty() || is_lost_now {
             values.suspect_history();
         }
         let bytes = Tables::rewrite(&self.directory, &values, writer, rows)?;
         // Later rewrites notice if the lost values were overwritten or deleted meanwhile.
-        (self.lacks_values, self.has_merged_files) = (values.take_has_lost_value(), false);
+        let lost = values.take_lost_values();
+        (self.lacks_values, self.has_merged_files) = (!lost.is_empty(), false);
+        self.log_lost_keys(store, lost);
         self.shared.note_repair(Part::Tables);
         if self.lacks_values {
+            if let Err(error) = values.mark_corrupt_files() {
+                error!(%error, "cannot mark the corrupt value files; will retry");
+            }
             self.incoming.on_values_lost();
             let what = format!("{}: a value is lost", self.directory.display());
             self.shared.note_corruption(Part::Value, &what);
@@ -171,5 +184,19 @@ impl Checkpointer {
         }
         self.shared.notify(Input::ValuesLost(self.lacks_values));
         Ok(bytes)
+    }
+
+    /// Only the log names the keys, because anyone may read the health of a member.
+    fn log_lost_keys(&mut self, store: &Store, lost: HashSet<ValueId>) {
+        if !lost.is_empty() && lost != self.logged_lost_values {
+            let snapshot = store.snapshot();
+            let is_lost = |value: &Stored| value.cold().is_some_and(|it| lost.contains(&it.id));
+            let keys = snapshot.stored_keys().filter(|(_, value)| is_lost(value));
+            for (kv, _) in keys.take(LOGGED_KEYS_MAX) {
+                let (key, lost_values) = (kv.key.escape_ascii(), lost.len());
+                error!(%key, lost_values, "the value of this key is lost");
+            }
+        }
+        self.logged_lost_values = lost;
     }
 }
