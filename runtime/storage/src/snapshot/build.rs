@@ -149,10 +149,7 @@ impl<'a> Builder<'a> {
             return sum.finish();
         }
         // It may be from before cluster format 6.
-        let (mut sum, mut reader) = (Summer::default(), Reader::new(values));
-        let add = |record: &[u8]| sum.add_loading(record, |it| reader.read(it).map(Value::new));
-        history::visit_records(&self.incoming, info.id, add).ok()?;
-        sum.finish()
+        sum_with_values(&self.incoming, info.id, values)
     }
 
     fn verify(
@@ -174,11 +171,20 @@ impl<'a> Builder<'a> {
                 file.bytes = None;
             }
             let path = self.incoming.path().join(slice::file_name(file.id));
+            let position = slices.binary_search_by_key(&file.id, |info| info.id);
+            let info = position.ok().map(|at| &slices[at]);
+            // A received slice replaces the local one before the tables are switched, but may need
+            // values that only the new tables have. A crash in between would lose it.
+            if header.packing.is_some()
+                && self.disk().exists(&path).map_err(disk_error)?
+                && info.is_some_and(|info| is_intact(local, info))
+            {
+                self.disk().remove_file(&path).map_err(disk_error)?;
+            }
             let sum = if file.bytes.is_none() {
                 None
             } else if self.disk().exists(&path).map_err(disk_error)? {
-                let position = slices.binary_search_by_key(&file.id, |info| info.id).ok();
-                position.and_then(|at| self.sum_of_received(&slices[at], tables.values(), received))
+                info.and_then(|info| self.sum_of_received(info, tables.values(), received))
             } else {
                 let sum = history::adopt(local, file.id, &mut writer, &self.incoming);
                 // This member may have evicted or trimmed the slice since it offered to reuse it.
@@ -208,6 +214,20 @@ impl<'a> Builder<'a> {
             slices: self.incoming.list().map_err(disk_error)?,
         })
     }
+}
+
+/// The sum of a slice, unless it or one of its values is unreadable.
+fn sum_with_values(files: &Directory, id: SliceId, values: &Values) -> Option<SliceSum> {
+    let (mut sum, mut reader) = (Summer::default(), Reader::new(values));
+    let add = |record: &[u8]| sum.add_loading(record, |it| reader.read(it).map(Value::new));
+    history::visit_records(files, id, add).ok()?;
+    sum.finish()
+}
+
+fn is_intact(local: &SliceFiles, info: &SliceInfo) -> bool {
+    !history::is_marked(&local.directory, info.id)
+        && sum_with_values(&local.directory, info.id, &local.values.load())
+            .is_some_and(|sum| info.adds_up_to(&sum))
 }
 
 /// The values that have arrived, ascending.

@@ -285,6 +285,8 @@ impl Incoming {
         let moved = self.move_slices(incoming, slices);
         moved.map_err(|error| StartError::io("move slices to", history, error))?;
         self.layout.set_generation(to)?;
+        let unmarked = self.remove_markers(slices);
+        unmarked.map_err(|error| StartError::io("remove markers in", history, error))?;
         // Any leftovers are removed before the next snapshot, or at the next start.
         let _ = self.layout.disk().remove_directory(incoming);
         Ok(())
@@ -300,7 +302,15 @@ impl Incoming {
                 Err(error) if error.kind() == ErrorKind::NotFound => drop(disk.metadata(&target)?),
                 moved => moved?,
             }
-            // If the slice replaces one that this member had lost, remove that one's marker.
+        }
+        disk.sync_directory(history.path())
+    }
+
+    /// Removes the markers of lost slices that `slices` have replaced. The new tables must be the
+    /// current ones, because only they have the values of those slices.
+    fn remove_markers(&self, slices: &[String]) -> io::Result<()> {
+        let (disk, history) = (self.layout.disk(), &self.local.directory);
+        for name in slices {
             if slice::id_of(name).is_some_and(|id| !history::is_evicted(history, id)) {
                 let marker = history.path().join(history::lost_marker(name));
                 unless_missing(disk.remove_file(&marker))?;
