@@ -475,9 +475,12 @@ impl Checks {
             }
             // Such a write enters the queues only now.
             Input::ValuesRead(_) if replica.queues().reading_bytes > 0 => {
+                // Of several such writes, the first ones can fill an empty queue.
+                let (queued, are_several) = (replica.queues(), replica.queues().writes > 1);
                 let queued = Queues {
                     reading_bytes: 0,
-                    ..replica.queues()
+                    uncommitted_bytes: queued.uncommitted_bytes.max(are_several.into()),
+                    ..queued
                 };
                 let weight = replica.queues().reading_bytes + ENTRY_BYTES * queued.writes;
                 if may_refuse(&queued, weight, &self.config) || record.decisions.may_throttle() {

@@ -367,17 +367,16 @@ impl Checks {
     /// J8: a member that has a leader steps aside only for a reason that holds now.
     pub(super) fn check_impairment(&self, node_index: usize, replica: &Replica) -> Verdict {
         let (record, raft) = (&self.records[node_index], replica.raft());
-        let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last();
+        // Waiting for a cold value delays what it applies.
+        let store = replica.store();
+        let may_wait = store.cluster_format() >= ClusterFormat::V6;
+        let is_behind = raft.committed().min(raft.persisted_index()) < self.ledger.last()
+            || may_wait && store.applied().index < raft.committed();
         let is_justified = match replica.impairment() {
             // During an election or a shutdown, the member keeps its last impairment.
             _ if raft.leader().is_none() || record.shutdown_term.is_some() => true,
             Some(Impairment::Isolated) => false,
-            // Waiting for a cold value delays what it applies.
-            Some(Impairment::Lagging) => {
-                let store = replica.store();
-                let may_wait = store.cluster_format() >= ClusterFormat::V6;
-                is_behind || may_wait && store.applied().index < raft.committed()
-            }
+            Some(Impairment::Lagging) => is_behind,
             Some(Impairment::StalledByFullDisk) => is_behind && record.is_disk_full,
             Some(Impairment::DiskFull) => record.is_disk_full,
             Some(_) | None => true,

@@ -289,6 +289,7 @@ impl Nodes {
             let (store, watches) = (process.replica.store(), process.replica.watches());
             !process.reads_history()
                 && !watches.has_work()
+                && !watches.awaits_values()
                 && !store.has_backlog()
                 && !store.is_mid_entry()
         })
