@@ -5,20 +5,20 @@
 //! values of keys and events stay cold, so those rows are decoded at once too.
 
 use std::num::NonZeroUsize;
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::store::{DecodedRow, Loader, RowKind, Store, Value, ValueSource};
 
-use crate::rows::{Bytes, TablesError};
+use crate::rows::Bytes;
+use crate::sync::read_ahead;
 use crate::tables::Tables;
 use crate::values::packed::Packed;
 use crate::values::{Reader, Values, is_corruption};
 
 const MALFORMED: &str = "a packed row is malformed";
 
-const BATCH_BYTES: usize = 256 << 10;
 /// Values are read by two threads per core, so that some decode while others wait for the disk.
 const THREADS_MAX: usize = 16;
 /// Fewer rows than this are not worth another thread.
@@ -100,26 +100,8 @@ fn scan(tables: &Tables, mut visit: impl FnMut(Row) -> Result<(), String>) -> Re
         return (tables.rows()).try_for_each(|row| visit(row.map_err(|it| it.what)?));
     }
     thread::scope(|scope| {
-        let (sender, batches) = mpsc::sync_channel::<Vec<Result<Row, TablesError>>>(4);
-        scope.spawn(move || {
-            let mut rows = tables.rows().peekable();
-            while rows.peek().is_some() {
-                let (mut batch, mut bytes) = (Vec::new(), 0);
-                while bytes < BATCH_BYTES
-                    && let Some(row) = rows.next()
-                {
-                    // An error counts as a full batch, so that it is sent at once.
-                    bytes += row
-                        .as_ref()
-                        .map_or(BATCH_BYTES, |it| it.0.len() + it.1.len());
-                    batch.push(row);
-                }
-                if sender.send(batch).is_err() {
-                    return;
-                }
-            }
-        });
-        (batches.into_iter().flatten()).try_for_each(|row| visit(row.map_err(|it| it.what)?))
+        let mut rows = read_ahead(scope, || tables.rows(), |row| row.0.len() + row.1.len());
+        rows.try_for_each(|row| visit(row.map_err(|it| it.what)?))
     })
 }
 

@@ -4,12 +4,13 @@
 //! frame, padding, and a SHA-256 of all that. A frame is a 32-bit little-endian length followed by
 //! a value in postcard encoding.
 
-use std::io::{self, Read};
-use std::mem;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::time::Duration;
+use std::{mem, thread};
 
 use quorate_core::store::backup::Record;
 use quorate_core::store::{Snapshot, Unreadable};
+use quorate_storage::sync::read_ahead;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -79,6 +80,23 @@ impl Contents {
             records: Box::new(records),
             warnings: Vec::new(),
         }
+    }
+
+    /// Passes the records to `consume`, while another thread reads and verifies them.
+    ///
+    /// # Errors
+    /// That of `consume`, unless a later record shows that the source is corrupt. That is then the
+    /// cause to report.
+    pub fn consume<T>(
+        self,
+        consume: impl FnOnce(&mut dyn Iterator<Item = Result<Record, String>>) -> Result<T, String>,
+    ) -> Result<T, String> {
+        // A key's name is left out, so the smallest records are counted as a little larger.
+        let size = |record: &Record| 256 + record.value().map_or(0, |value| value.len());
+        thread::scope(|scope| {
+            let mut records = read_ahead(scope, || self.records, size);
+            consume(&mut records).map_err(|error| records.find_map(Result::err).unwrap_or(error))
+        })
     }
 }
 
@@ -176,6 +194,15 @@ fn put_frame(out: &mut Vec<u8>, value: &impl Serialize) {
 
 const fn padding(offset: u64) -> u64 {
     offset.next_multiple_of(BLOCK_BYTES) - offset
+}
+
+/// The checksum that a backup claims to have, in hex. Only a [`Reader`] verifies it.
+pub fn stored_checksum(mut file: impl Read + Seek) -> Result<String, Error> {
+    let mut stored = [0; SHA256_OUTPUT_LEN];
+    let length = file.seek(SeekFrom::End(0))?;
+    file.seek(SeekFrom::Start(length.saturating_sub(stored.len() as u64)))?;
+    file.read_exact(&mut stored)?;
+    Ok(hex(&stored))
 }
 
 /// Iterates over the records of a backup. The checksum comes last, so no record can be trusted

@@ -142,21 +142,20 @@ impl<F: Read + Seek> Database<F> {
     }
 
     fn node(&mut self, id: u64) -> Result<Node, String> {
-        let mut bytes = Vec::new();
-        self.append_pages(&mut bytes, id, 1)?;
+        let mut bytes = self.read_pages(id, 1)?;
         // The header has the page's ID (8 bytes), its kind (2), the number of elements (2) and the
         // number of overflow pages (4).
         if number(&bytes, 0, 8) != Some(id) {
             return Err(format!("the database is corrupt: page {id} has another ID"));
         }
         if let Some(overflow @ 1..) = number(&bytes, 12, 4) {
-            self.append_pages(&mut bytes, id + 1, overflow)?;
+            bytes.extend_from_slice(&self.read_pages(id + 1, overflow)?);
         }
         let offset = id * self.meta.page_bytes;
         Ok(Node { bytes, offset })
     }
 
-    fn append_pages(&mut self, bytes: &mut Vec<u8>, first: u64, count: u64) -> Result<(), String> {
+    fn read_pages(&mut self, first: u64, count: u64) -> Result<Vec<u8>, String> {
         for id in (0..count).map(|page| first.saturating_add(page)) {
             let visited = usize::try_from(id).ok();
             let problem = match visited.and_then(|id| self.visited.get_mut(id)) {
@@ -168,12 +167,12 @@ impl<F: Read + Seek> Database<F> {
             };
             return Err(format!("the database is corrupt: page {id} {problem}"));
         }
-        let (start, size) = (bytes.len(), self.meta.page_bytes);
-        let length = usize::try_from(count * size).map_err(|it| it.to_string())?;
-        bytes.resize(start + length, 0);
+        let size = self.meta.page_bytes;
+        let mut bytes = vec![0; usize::try_from(count * size).map_err(|it| it.to_string())?];
         let sought = self.file.seek(SeekFrom::Start(first * size));
-        let read = sought.and_then(|_| self.file.read_exact(&mut bytes[start..]));
-        read.map_err(|error| format!("cannot read page {first}: {error}"))
+        let read = sought.and_then(|_| self.file.read_exact(&mut bytes));
+        read.map_err(|error| format!("cannot read page {first}: {error}"))?;
+        Ok(bytes)
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use quorate_backup::archive::Point;
 use quorate_backup::etcd::{MoveStart, SnapshotFile};
-use quorate_backup::format::Contents;
+use quorate_backup::format::{Contents, stored_checksum};
 use quorate_config::{self as config, Invocation};
 use quorate_core::store::backup::{Record, safe_index};
 use quorate_runtime::internal::RestoreOptions;
@@ -24,7 +24,6 @@ use super::configuration::Configuration;
 use super::input::Input;
 use super::ownership::Owner;
 use super::stdin;
-use super::summary::Summary;
 use crate::archive_flags::ReadOptions;
 use crate::atomic_file::{check_local, in_file};
 use crate::error::{Error, Result};
@@ -155,17 +154,20 @@ impl Restore {
             token: self.initial_cluster_token.clone(),
             cluster,
         };
-        let records =
-            output::count_progress("Restoring", Some(header.keys)).wrap_iter(contents.records);
-        let mut highest = header.index;
-        let records = records.inspect(|record| {
-            if let Ok(Record::Revision(revision)) = record {
-                highest = highest.max(revision.unsigned_abs());
-            }
-        });
         let owner =
             Owner::before_restore(&data_dir, configuration.as_ref().and_then(|it| it.user))?;
-        quorate_runtime::internal::restore(&data_dir, restore, records, || checksum)
+        let mut highest = header.index;
+        let restored = contents.consume(|records| {
+            let records = output::count_progress("Restoring", Some(header.keys)).wrap_iter(records);
+            let records = records.inspect(|record| {
+                if let Ok(Record::Revision(revision)) = record {
+                    highest = highest.max(revision.unsigned_abs());
+                }
+            });
+            quorate_runtime::internal::restore(&data_dir, restore, records, || checksum)
+                .map_err(|error| error.to_string())
+        });
+        restored
             .map_err(|error| Error::new(format!("cannot restore {}: {error}", source.display())))?;
         if program_name() != "quoratectl" {
             lock_out_etcd(&data_dir)?;
@@ -216,7 +218,7 @@ impl Restore {
     fn read(&self, path: &Path) -> Result<(Contents, String)> {
         if path.exists() && !path.is_file() {
             return Err(Error::new(format!(
-                "{} is not a regular file; a restore reads the backup twice",
+                "{} is not a regular file; to read standard input, pass -",
                 path.display()
             )));
         }
@@ -229,12 +231,19 @@ impl Restore {
             Input::Etcd(snapshot) => return Ok(etcd_state(snapshot)),
             Input::Backup(reader) => reader,
         };
-        let checksum = Summary::of_file(path)?.sha256;
+        let file = File::open(path).map_err(in_file(path))?;
+        let checksum = stored_checksum(file).map_err(in_file(path))?;
         let (header, expected) = (reader.header(), checksum.clone());
-        let records = std::iter::from_fn(move || match reader.next() {
-            Some(record) => Some(record.map_err(|error| error.to_string())),
-            None if reader.checksum() == expected => None,
-            None => Some(Err("the file was replaced during the restore".to_owned())),
+        let mut has_ended = false;
+        let records = std::iter::from_fn(move || {
+            let record = match reader.next() {
+                _ if has_ended => return None,
+                Some(record) => record.map_err(|error| error.to_string()),
+                None if reader.checksum() == expected => return None,
+                None => Err("the file was replaced during the restore".to_owned()),
+            };
+            has_ended = record.is_err();
+            Some(record)
         });
         Ok((Contents::new(header, records), checksum))
     }
