@@ -17,12 +17,10 @@ pub trait CheckpointReader {
     /// Why they cannot be read.
     fn next_values(
         &mut self,
-        _after: Option<ValueId>,
-        _have: &[u32],
-        _bytes: usize,
-    ) -> Result<Vec<(ValueRef, Value)>, String> {
-        Ok(Vec::new())
-    }
+        after: Option<ValueId>,
+        have: &[u32],
+        bytes: usize,
+    ) -> Result<Vec<(ValueRef, Value)>, String>;
 
     /// Reads exactly `length` bytes of the slice at `place` in the header.
     ///

@@ -4,7 +4,7 @@ use quorate_core::snapshot::{
     CheckpointReader, Cursor, Framer, Part, Receiver, SendStep, Sender, SliceFile, SnapshotFrame,
     SnapshotHeader, SnapshotRefusal, SnapshotReply, TransferLimits,
 };
-use quorate_core::store::Value;
+use quorate_core::store::{Value, ValueId, ValueRef};
 use quorate_core::{ChangeId, Duration, Instant, V2Index};
 
 use crate::fixtures::{id, millis};
@@ -19,6 +19,15 @@ const BUSY: SnapshotReply = SnapshotReply::Refused(SnapshotRefusal::Busy);
 struct Checkpoint;
 
 impl CheckpointReader for Checkpoint {
+    fn next_values(
+        &mut self,
+        _: Option<ValueId>,
+        _: &[u32],
+        _: usize,
+    ) -> Result<Vec<(ValueRef, Value)>, String> {
+        Err("an unpacked snapshot has no separate values".into())
+    }
+
     fn read_slice(&mut self, place: usize, offset: u64, length: usize) -> Result<Value, String> {
         let start = usize::try_from(offset).unwrap();
         Ok(SLICES[place].unwrap()[start..start + length].into())
