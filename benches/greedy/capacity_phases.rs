@@ -28,6 +28,8 @@ const TXNS: usize = 8;
 const PAGE_BYTES: usize = 2 << 20;
 const WATCH_STREAMS: usize = 10;
 const WATCHES_PER_STREAM: usize = 10_000;
+/// With less memory than this for each, the client budget would refuse some of the streams.
+const WATCH_STREAM_MIB: u64 = 256;
 
 /// The time after a delete in which a member must free its memory, and the part that it may keep.
 const FREEING_MAX: Duration = Duration::from_secs(30);
@@ -141,7 +143,9 @@ pub(super) async fn resume_quiet_watches(rig: &Rig, keys: usize) -> Outcome {
     let (client, leader) = (rig.connect(), rig.leader());
     let start_revision = oldest_revision(&client).await? + 100;
     let (before, mut streams) = (driver_time(leader)?, Vec::new());
-    for stream in 0..WATCH_STREAMS {
+    let fitting = (rig.arguments.memory_mib).map_or(u64::MAX, |mib| mib / WATCH_STREAM_MIB);
+    let stream_count = WATCH_STREAMS.min(fitting.try_into()?);
+    for stream in 0..stream_count {
         let request = move |number| {
             let near = (stream * WATCHES_PER_STREAM + number) * 104_729 % keys;
             pb::WatchCreateRequest {
@@ -162,7 +166,7 @@ pub(super) async fn resume_quiet_watches(rig: &Rig, keys: usize) -> Outcome {
     // Each slice has an index beside it.
     let slices = fs::read_dir(leader.member.data_dir.join("history"))?.count() / 2;
     let text = format!("{open} watches over {slices} slices, {cpu:.1?} of the driver's CPU time");
-    let are_open = open >= (WATCH_STREAMS * WATCHES_PER_STREAM) as f64;
+    let are_open = open >= (stream_count * WATCHES_PER_STREAM) as f64;
     Ok(if are_open && cpu < Duration::from_secs(10) {
         Ok(text)
     } else {

@@ -58,6 +58,9 @@ struct Arguments {
     /// The members' memory budget. The default depends on the case.
     #[arg(long)]
     budget_mib: Option<u64>,
+    /// The memory that the machine seems to have, which no member may exceed. Needs `unshare`.
+    #[arg(long)]
+    memory_mib: Option<u64>,
     /// Makes every client connect with TLS and a certificate that names no user. Needs `openssl`.
     #[arg(long)]
     mutual_tls: bool,
@@ -378,6 +381,7 @@ async fn run(
     let setup = Setup {
         members: arguments.members.map_or(case.setup.members, usize::from),
         budget_mib: arguments.budget_mib.or(case.setup.budget_mib),
+        memory_mib: arguments.memory_mib.or(case.setup.memory_mib),
         has_mutual_tls: arguments.mutual_tls || case.setup.has_mutual_tls,
         ..case.setup
     };

@@ -393,6 +393,11 @@ impl Rig {
             budget.is_none_or(|it| *added_mib <= it),
             "memory exceeded the budget",
         );
+        if let Some(mib) = self.arguments.memory_mib {
+            let fits = |member: &Server| member.peak().is_ok_and(|peak| peak <= mib << 20);
+            let all_fit = self.running().all(fits);
+            self.require(all_fit, "a member exceeded its memory");
+        }
         self.misses
             .extend(puts.check().err().map(|it| it.to_string()));
     }
