@@ -133,7 +133,7 @@ impl Options {
             token: "etcd-cluster".to_owned(),
             join: false,
             permit: Permit::Unneeded,
-            cluster_format: ClusterFormat::DEFAULT,
+            cluster_format: ClusterFormat::MAX,
             leader_priority: 0,
             completes_start: true,
             peer_listen: Vec::new(),

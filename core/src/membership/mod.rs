@@ -59,8 +59,6 @@ impl ClusterFormat {
     pub const MIN: Self = Self::V5;
     /// The highest format that this version supports.
     pub const MAX: Self = Self::V6;
-    /// The highest format that a member offers unless it is configured otherwise.
-    pub const DEFAULT: Self = Self::V5;
 }
 
 impl Default for ClusterFormat {

@@ -227,7 +227,7 @@ const CLUSTERING: &[Flag] = &[
     flag(Own, "etcd-working-dir", "DIR", "",
         "The working directory that etcd had, if it differs. Unless --data-dir is absolute, \
          the data is kept there, as by etcd."),
-    flag(Own, "cluster-format", "N", "5",
+    flag(Own, "cluster-format", "N", "6",
         "Highest cluster format to activate, from 5 up. That of the previous release keeps a \
          rollback to it possible."),
     ignored("strict-reconfig-check", ""),
@@ -357,8 +357,8 @@ const SECURITY: &[Flag] = &[
 #[rustfmt::skip]
 const STORAGE: &[Flag] = &[
     flag(Supported, "quota-backend-bytes", "BYTES", "0",
-        "Maximum size of the live keys and values; 0 means a share of the memory, up to 8GiB, and \
-         a negative number none."),
+        "Maximum size of the live keys and values; 0 means a quarter of the smallest \
+         member's disk, and a negative number none."),
     flag(Own, "history-age", "TIME", "",
         "Maximum age of events in the watch history; needs a unit, as in 72h [the cluster's limit, \
          at first the period of automatic compaction and at least 72h, or none without a period]."),

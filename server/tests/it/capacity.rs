@@ -10,8 +10,10 @@ use crate::support::exposition::metric;
 use crate::support::files::unpack;
 use crate::support::harness::{Scratch, TestServer};
 use crate::support::process::Process;
+use crate::support::wait::eventually;
 
 const QUOTA: &str = "etcd_server_quota_backend_bytes";
+const FORMAT_5: &str = "--cluster-format=5";
 
 fn value(bytes: usize) -> String {
     format!("value={}", "x".repeat(bytes))
@@ -119,9 +121,20 @@ async fn a_restart_without_the_flag_keeps_the_history_limit() {
 }
 
 #[tokio::test]
-async fn the_default_quota_follows_the_memory_that_clients_leave() {
+async fn the_default_quota_follows_the_disk() {
+    let server = TestServer::start(&["--client-memory-bytes=65536GiB"]).await;
+    let disk = rustix::fs::statvfs(Scratch::new().join("")).expect("a file system");
+    let quarter = disk.f_blocks * disk.f_frsize / 4;
+    // On a tiny disk, it stays at what fits in memory.
+    let expected = quarter..=quarter.max(8 << 30);
+    let follows_disk = async || expected.contains(&metric(server.address, QUOTA).await);
+    eventually("the quota is a quarter of the disk", follows_disk).await;
+}
+
+#[tokio::test]
+async fn the_default_quota_of_format_5_follows_the_memory_that_clients_leave() {
     let quota = async |flags: &[&str]| -> u64 {
-        let server = TestServer::start(flags).await;
+        let server = TestServer::start(&[flags, &[FORMAT_5]].concat()).await;
         metric(server.address, QUOTA).await
     };
     let default = quota(&[]).await;
@@ -140,8 +153,9 @@ async fn a_directory_keeps_the_default_quota_that_it_began_with() {
     let scratch = Scratch::new();
     // The quota, and whether the member warned about it.
     let start = async |name: &str, flags: &[&str]| -> (u64, bool) {
-        let (server, log) = Process::start_capturing_log(&scratch.join(name), flags);
-        // This waits for the start, and for the newest cluster format.
+        let (server, log) =
+            Process::start_capturing_log(&scratch.join(name), &[flags, &[FORMAT_5]].concat());
+        // This waits for the start, and for its cluster format.
         server.get("/v2/keys/").await;
         let quota = metric(server.address, QUOTA).await;
         let log = log + &server.signal_and_wait(Signal::TERM).1;

@@ -71,9 +71,7 @@ async fn check_every_majority(archive: &str) {
         late.into_iter().for_each(|member| cluster.run(member));
         check_keys(&cluster, &ALL).await;
         for member in ALL {
-            cluster
-                .wait_for_format(member, ClusterFormat::DEFAULT.0)
-                .await;
+            cluster.wait_for_format(member, ClusterFormat::MAX.0).await;
         }
         cluster.wait_for_equal_state(&ALL).await;
     }

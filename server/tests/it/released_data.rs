@@ -172,7 +172,7 @@ async fn check(archive: &str) {
         };
         eventually("a stored TTL expires", is_expired).await;
         let members = client.get("/v2/members").await;
-        assert_eq!(members.header("X-Quorate-Cluster-Format"), Some("5"));
+        assert_eq!(members.header("X-Quorate-Cluster-Format"), Some("6"));
         check_v3(server.address, &mut client, lacked_v3).await;
         server.signal_and_wait(signal);
     }

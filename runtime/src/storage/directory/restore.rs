@@ -192,7 +192,7 @@ impl DataDir {
         wal.reset(RESTORED_AT)
             .map_err(|error| wal_error(self.wal().path(), error))?;
 
-        let format_max = options.format_max.unwrap_or(ClusterFormat::DEFAULT);
+        let format_max = options.format_max.unwrap_or(ClusterFormat::MAX);
         // Ingestion takes an infallible iterator, so the first error ends it and goes to `outcome`.
         let (mut builder, mut outcome) = (RowBuilder::new(options.index, format_max), Ok(()));
         let mut records = records.peekable();

@@ -172,9 +172,10 @@ class Upgrade(Scenario):
     """From a directory of the first release, which is in cluster format 1 and needs a login."""
 
     landmarks = ["rename data/version"]
+    release = "db3e498"
 
     def prepare(self, trial: Trial) -> None:
-        run("tar", "-xf", DATA_DIRS / "db3e498-killed.tar.gz", "-C", self.root, "data")
+        run("tar", "-xf", DATA_DIRS / f"{self.release}-killed.tar.gz", "-C", self.root, "data")
         trial.promise = Promise({"last": frozenset(["last"])})
 
     def name(self, number: int) -> str:
@@ -188,6 +189,27 @@ class Upgrade(Scenario):
     def work(self, member: Program, trial: Trial) -> None:
         member.put("new", "new")
         self.settle(member, trial, *self.landmarks)
+
+
+class Activation(Upgrade):
+    """From 0.6.0 to cluster format 6, with large values in the tables, in history and in the log."""
+
+    release = "42133de8"
+
+    def prepare(self, trial: Trial) -> None:
+        super().prepare(trial)
+        with self.start("--cluster-format=5", trial=trial) as member:
+            member.put("saved", "s" * 2_000)
+            assert member.stop(signal.SIGTERM) == 0
+        with self.start("--cluster-format=5", trial=trial) as member:
+            member.put("logged", "l" * 2_000)
+
+    def run(self, trial: Trial) -> None:
+        with self.start(trial=trial) as member:
+            self.work(member, trial)
+            member.put("saved", "n" * 2_000)
+            if member.stop(signal.SIGTERM):
+                raise Exited("the shutdown failed")
 
 
 class Purge(Scenario):
@@ -522,6 +544,7 @@ SCENARIOS: dict[str, type[Scenario]] = {
     "random": Random,
     "snapshot": Snapshot,
     "upgrade": Upgrade,
+    "activation": Activation,
     "purge": Purge,
     "restore": Restore,
     "restored-start": RestoredStart,

@@ -68,7 +68,7 @@ async fn grows_from_one_to_five_and_shrinks_to_three_behind_a_proxy() {
 #[tokio::test]
 async fn a_member_rejoins_after_all_its_peers_were_replaced() {
     let mut cluster = Cluster::start(3, SHORT_LOG).await;
-    cluster.wait_for_format(2, ClusterFormat::DEFAULT.0).await;
+    cluster.wait_for_format(2, ClusterFormat::MAX.0).await;
     cluster.kill(2);
     let new = [cluster.allocate(), cluster.allocate()];
     let load = Workload::with_retries(&cluster.addresses());

@@ -94,18 +94,13 @@ async fn upgrades_one_member_at_a_time_then_replaces_a_wiped_one() {
         assert_eq!(cluster.active_format(member).await, OLD_FORMAT);
     }
     restart(&mut cluster, &load, 2, Version::New).await;
-    cluster.wait_for_format(1, ClusterFormat::DEFAULT.0).await;
+    cluster.wait_for_format(1, ClusterFormat::MAX.0).await;
 
     cluster.kill(1);
     start(&mut cluster, 1, Version::Old);
-    if OLD_FORMAT == ClusterFormat::DEFAULT.0 {
-        cluster.wait_for_health(1).await;
-        cluster.kill(1);
-    } else {
-        // After activation, the old binary refuses the directory and leaves it usable.
-        cluster.expect_exit(1, 1).await;
-        assert!(cluster.log(1).lines().last().unwrap().contains("format"));
-    }
+    // After activation, the old binary refuses the directory and leaves it usable.
+    cluster.expect_exit(1, 1).await;
+    assert!(cluster.log(1).lines().last().unwrap().contains("format"));
     start(&mut cluster, 1, Version::New);
     cluster.wait_for_health(1).await;
 
