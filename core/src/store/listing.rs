@@ -5,6 +5,7 @@
 //! range from `/a/b/` to `/a/b0`. The sibling `/a/b!` sorts between `/a/b` and that range, which is
 //! why a plain range scan is not a pre-order walk.
 
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::ops::Range;
 
@@ -15,6 +16,11 @@ use super::snapshot::Snapshot;
 use super::{StoreError, Stored, Unreadable};
 use crate::protocol::Path;
 
+/// A cold value is read together with those of the following nodes, up to this many nodes and
+/// bytes. A reader that stalls keeps them in memory.
+const AHEAD_NODES_MAX: usize = 64;
+const AHEAD_BYTES: usize = 128 << 10;
+
 /// The nodes below a directory in pre-order, siblings sorted by name, without hidden nodes.
 /// Later writes to the store do not affect it. Advancing it blocks for cold values.
 #[derive(Clone, Debug)]
@@ -23,6 +29,8 @@ pub struct Listing {
     recursive: bool,
     reads_disk: bool,
     levels: Vec<Level>,
+    /// The nodes that were read along with a cold one, and come before those of `levels`.
+    ahead: VecDeque<Result<Listed, Unreadable>>,
 }
 
 /// One node of a [`Listing`].
@@ -51,6 +59,7 @@ impl Listing {
             recursive,
             reads_disk: true,
             levels,
+            ahead: VecDeque::new(),
         }
     }
 
@@ -90,12 +99,9 @@ impl Listing {
         }
         Ok(top)
     }
-}
 
-impl Iterator for Listing {
-    type Item = Result<Listed, Unreadable>;
-
-    fn next(&mut self) -> Option<Self::Item> {
+    /// The next node of `levels`, with its depth.
+    fn advance(&mut self) -> Option<(usize, Path, NodeState<Stored>)> {
         loop {
             let Some((path, node)) = self.levels.last_mut()?.next(&self.snapshot) else {
                 self.levels.pop();
@@ -105,18 +111,55 @@ impl Iterator for Listing {
             if self.recursive && node.is_directory() {
                 self.levels.push(Level::new(&self.snapshot, &path));
             }
-            let source = &self.snapshot.keyspace.all().source;
-            let node = node.try_map(|value| match self.reads_disk {
-                true => source.load_one(value),
-                false => (value.resident()).map_err(|_| Unreadable("it is not in memory".into())),
-            });
-            return Some(node.map(|node| Listed { depth, path, node }));
+            return Some((depth, path, node));
+        }
+    }
+
+    /// Fills `ahead` with `first` and the nodes after it.
+    fn read_ahead(&mut self, first: (usize, Path, NodeState<Stored>)) {
+        let cold = |node: &NodeState<Stored>| node.value.as_ref().and_then(Stored::cold);
+        let (mut nodes, mut references, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut next = Some(first);
+        while let Some(node) = next.take() {
+            references.extend(cold(&node.2));
+            bytes += cold(&node.2).map_or(0, |it| it.length as usize);
+            nodes.push(node);
+            if nodes.len() < AHEAD_NODES_MAX && bytes < AHEAD_BYTES {
+                next = self.advance();
+            }
+        }
+        let mut values = self.snapshot.source().read(&references).into_iter();
+        let mut next_value = |_| values.next().expect("each reference has a result");
+        self.ahead
+            .extend(nodes.into_iter().map(|(depth, path, node)| {
+                let node = node.try_map(|value| value.resident().or_else(&mut next_value))?;
+                Ok(Listed { depth, path, node })
+            }));
+    }
+}
+
+impl Iterator for Listing {
+    type Item = Result<Listed, Unreadable>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if let Some(listed) = self.ahead.pop_front() {
+            return Some(listed);
+        }
+        let (depth, path, node) = self.advance()?;
+        match node.try_map(Stored::resident) {
+            Ok(node) => Some(Ok(Listed { depth, path, node })),
+            Err(_) if self.reads_disk => {
+                self.read_ahead((depth, path, node));
+                self.ahead.pop_front()
+            }
+            Err(_) => Some(Err(Unreadable("it is not in memory".into()))),
         }
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
         let remaining = |level: &Level| level.keys.len() + level.directories.len();
-        (0, Some(self.levels.iter().map(remaining).sum()))
+        let unread: usize = self.levels.iter().map(remaining).sum();
+        (0, Some(self.ahead.len() + unread))
     }
 }
 

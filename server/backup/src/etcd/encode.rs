@@ -19,6 +19,10 @@ use crate::format::Header;
 
 const CHUNK_BYTES: usize = 96 << 10;
 
+/// Cold values are read in batches, since a read of its own costs each several system calls.
+const BATCH_KEYS_MAX: usize = 256;
+const BATCH_BYTES: usize = 256 << 10;
+
 /// Encodes a snapshot lazily. The call itself visits all keys to sort them by revision, and the
 /// iterator holds 32 bytes for each. It blocks for cold values, and ends at one that is unreadable.
 pub fn encode(
@@ -110,23 +114,38 @@ fn key_bucket(snapshot: Snapshot, revision: i64, failure: Failure) -> Bucket {
     let sizes = sizes.chain(marker.as_ref().map(|key| (key.len(), 0)));
     // `position` is etcd's sub-revision, which numbers the keys that share a revision.
     let (shared, mut previous, mut position) = (Arc::clone(&order), 0, 0);
-    let entries = (0..order.len()).map(move |index| {
-        let (revision, name, bytes) = &shared[index];
-        position = if *revision == previous {
-            position + 1
-        } else {
-            0
-        };
-        previous = *revision;
-        let (kv, stored) = snapshot.stored_key(name).expect("the snapshot listed it");
-        let mut value = encode_without_value(&kv, stored.len());
-        match failure.note(snapshot.source().load_one(stored)) {
-            Some(loaded) => value.extend_from_slice(&loaded),
-            // The layout is planned, though this chunk is dropped.
-            None => value.resize(*bytes, 0),
-        }
-        (revision_key(*revision, position), value)
+    let mut next = 0;
+    let batches = std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let batch = shared[next..].iter().take(BATCH_KEYS_MAX);
+        let batch = batch.take_while(|(.., size)| {
+            bytes += size;
+            bytes - size < BATCH_BYTES
+        });
+        let stored =
+            |it: &(_, Value, _)| snapshot.stored_key(&it.1).expect("the snapshot listed it");
+        let keys = Vec::from_iter(batch.map(stored));
+        next += keys.len();
+        let values = failure.note(snapshot.source().load(keys.iter().map(|it| it.1)));
+        let mut values = values.into_iter().flatten();
+        let entries = keys.iter().map(|(kv, stored)| {
+            position = if kv.mod_revision == previous {
+                position + 1
+            } else {
+                0
+            };
+            previous = kv.mod_revision;
+            let mut entry = encode_without_value(kv, stored.len());
+            match values.next() {
+                Some(value) => entry.extend_from_slice(&value),
+                // The layout is planned, though this chunk is dropped.
+                None => entry.resize(entry.len() + stored.len(), 0),
+            }
+            (revision_key(kv.mod_revision, position), entry)
+        });
+        (!keys.is_empty()).then(|| Vec::from_iter(entries))
     });
+    let entries = batches.flatten();
     let entries = entries.chain(marker.clone().map(|key| (key, Vec::new())));
     Bucket::new(schema::KEYS, sizes, entries)
 }
