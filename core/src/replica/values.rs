@@ -83,7 +83,7 @@ impl Replica {
                 Purpose::Log => self.find_log_operands(now),
                 Purpose::Writes => self.find_write_operands(now),
                 Purpose::Watches => self.watches.wanted_values(count_max),
-                Purpose::Cache => self.cache.take_wanted(),
+                Purpose::Cache => self.store.still_cold(&self.cache.take_wanted()),
             };
             if !keys.is_empty() {
                 self.value_reads.0[purpose as usize] = true;

@@ -5,6 +5,7 @@
 //! nothing, and continues as after a partition.
 
 use super::{Output, Replica};
+use crate::protocol::RequestError;
 use crate::protocol::Write;
 use crate::time::{Duration, Instant};
 
@@ -34,6 +35,9 @@ impl Replica {
         self.raft.withdraw(now);
         self.assess_fitness(now);
         self.drop_proposals();
+        for request in self.operands.take_writes() {
+            self.reply(request, Err(RequestError::Dropped));
+        }
         self.drop_received_snapshot();
     }
 

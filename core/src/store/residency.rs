@@ -197,6 +197,18 @@ impl Store {
         });
     }
 
+    /// Those of `keys` that are still cold and current. The others may be gone from the disk.
+    pub(crate) fn still_cold(&self, keys: &ColdKeys) -> ColdKeys {
+        let mut current = ColdKeys::default();
+        for (name, &reference) in keys.names.iter().zip(&keys.references) {
+            let key = self.keyspace.all().get(name);
+            if key.is_some_and(|key| key.value.cold() == Some(reference)) {
+                current.push(name, reference);
+            }
+        }
+        current
+    }
+
     /// Makes the values of `keys` resident, where they were read and are still current.
     pub(crate) fn fill(&mut self, keys: &ColdKeys, values: Vec<Result<Value, Unreadable>>) {
         for ((name, &reference), value) in keys.names.iter().zip(&keys.references).zip(values) {
