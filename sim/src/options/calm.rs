@@ -101,6 +101,9 @@ impl Options {
             self.set_intensity(Fault::LARGE_REQUEST, 100);
             (self.clients, self.think) = (8, NO_PAUSE);
             self.client_timeout = HANDOVER_WAIT_MAX;
+            // A member that a transfer has made the leader waits longer before it hands over.
+            self.set_intensity(Fault::TRANSFER_LEADERSHIP, 0);
+            self.set_intensity(Fault::PRIORITIES, 0);
         } else if is_crowded {
             // Most clients then wait with a large write, which small ones must pass.
             self.set_intensity(Fault::LARGE_REQUEST, 100);

@@ -349,8 +349,18 @@ impl SnapshotIo<'_> {
     }
 
     fn deliver_frame(&mut self, number: u64, frame: SnapshotFrame) -> Verdict {
-        let to = self.transfers.get_mut(number).to;
-        if !self.storages.receive_frame(to, frame)? {
+        let Transfer {
+            from, to, source, ..
+        } = &*self.transfers.get_mut(number);
+        // A packed slice travels as it is stored, so only the receiver notices its corruption.
+        let is_slice = matches!(frame, SnapshotFrame::Slice { .. });
+        let is_corrupt = is_slice
+            && !self
+                .storages
+                .hit_slices_in(*from, source.header())
+                .is_empty();
+        let to = *to;
+        if !self.storages.receive_frame(to, frame, is_corrupt)? {
             return self.send_frame(number);
         }
         self.transfers.get_mut(number).stream = Stream::Complete;

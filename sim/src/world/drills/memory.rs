@@ -105,6 +105,7 @@ impl Drill {
         (policy.memory, policy.quota_bytes) = (Some(memory), Some(QUOTA_BYTES as u64));
         policy.checkpoint_backlog_max = policy.checkpoint_backlog_max.map(|it| it / SCALE);
         policy.thresholds.view_bytes_max /= SCALE as u64;
+        policy.thresholds.detached_keys_min /= SCALE;
 
         let mut cluster = Cluster::with_members(draw, LATENCY, config, 1);
         cluster.members[0].work_unit = Duration::from_nanos(200);

@@ -112,7 +112,7 @@ impl SnapshotIo<'_> {
         };
         let mut framer = Framer::new(cursor, have, SnapshotFrame::BYTES);
         while let Some(Ok(frame)) = framer.next_frame(&snapshot.header, &mut &snapshot) {
-            if self.storages.receive_frame(node_index, frame)? {
+            if self.storages.receive_frame(node_index, frame, false)? {
                 let number = self.transfers.next_number();
                 self.queue_build(node_index, number);
                 return Ok(());

@@ -149,6 +149,7 @@ impl Storages {
         &mut self,
         node_index: usize,
         frame: SnapshotFrame,
+        may_be_corrupt: bool,
     ) -> Result<bool, Violation> {
         let running = self[node_index].running_mut();
         let part = running.workers.incoming.on_frame(frame).map_err(|what| {
@@ -161,6 +162,7 @@ impl Storages {
             .as_mut()
             .expect("a snapshot is being received");
         receiving.parts.push(part);
+        receiving.is_corrupt |= may_be_corrupt;
         Ok(is_end)
     }
 }
