@@ -153,6 +153,11 @@ impl<'a> Packed<'a> {
         let mut copied = 0;
         for (position, reference) in &self.references {
             let length_at = position.checked_sub(serialized_size(&reference.length).ok()?)?;
+            // No hash covers the length that is dropped here, but `unpack` would use it.
+            let length = postcard::take_from_bytes(&self.rest[length_at..*position]);
+            length
+                .ok()
+                .filter(|it| *it == (reference.length, &[][..]))?;
             row.extend_from_slice(self.rest.get(copied..length_at)?);
             row.push(0);
             copied = *position;
