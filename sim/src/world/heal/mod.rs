@@ -222,7 +222,7 @@ impl Heal {
         let timeout_max = cluster.ctx.timeout_max();
         let waited = self.waited(cluster);
         match self.stage {
-            Stage::Probe if cluster.leader_stuck_on_lost_slice(&self.healthy).is_some() => {
+            Stage::Probe if cluster.must_hand_over(&self.healthy) => {
                 self.enter_stage(cluster, Stage::AwaitHandover);
                 cluster.abandon(cluster.ctx.probe_client())
             }
@@ -306,9 +306,9 @@ impl Heal {
         Ok(())
     }
 
-    /// Starts over once a leader that is stuck on a lost slice has handed over (V15).
+    /// Starts over once a leader that has lost a slice or a value has handed over (V15).
     fn await_handover(&mut self, cluster: &Cluster<'_>) -> Verdict {
-        if cluster.leader_stuck_on_lost_slice(&self.healthy).is_none() {
+        if !cluster.must_hand_over(&self.healthy) {
             self.enter_stage(cluster, Stage::AwaitLeader);
         } else if cluster.is_blocked_by_lost_slice(&self.healthy) {
             self.enter_stage(cluster, Stage::NoQuorum);

@@ -109,6 +109,21 @@ impl Cluster<'_> {
             .then_some(leader)
     }
 
+    /// Whether the leader cannot serve or be repaired until it has handed over.
+    pub(super) fn must_hand_over(&self, healthy: &[usize]) -> bool {
+        let has_successor = |leader| {
+            let could_lead = |&it: &usize| it != leader && self.nodes[it].may_lead();
+            let voters = self.roster.voters();
+            voters
+                .iter()
+                .any(|it| healthy.contains(it) && could_lead(it))
+        };
+        let needs_repair =
+            |leader: usize| self.storages[leader].has_lost_values() && has_successor(leader);
+        self.leader_stuck_on_lost_slice(healthy).is_some()
+            || self.nodes.leader().is_some_and(needs_repair)
+    }
+
     /// Whether the leader is stuck on a lost slice, and no `healthy` voter could take over.
     pub(super) fn is_blocked_by_lost_slice(&self, healthy: &[usize]) -> bool {
         self.leader_stuck_on_lost_slice(healthy)

@@ -492,11 +492,6 @@ impl Auditor<'_> {
             .recover_from(node_index, &storage.files.copy(), 0);
         let found = started.as_ref().map(|(_, files)| files.lost_slices);
         let corrupt = running.metrics.files.corrupt_files.get();
-        // A leader's repair begins with a transfer, and most of the heal phase drops those.
-        let awaits_transfer = running.has_lost_values && process.replica.raft().is_leader();
-        if awaits_transfer {
-            return Ok(());
-        }
         ensure(
             matches!(found, Ok(0)) && corrupt == 0,
             "F6",

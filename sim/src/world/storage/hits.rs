@@ -84,6 +84,11 @@ impl Storages {
 }
 
 impl Storage {
+    /// Whether its running member has found that a value is lost.
+    pub(in crate::world) fn has_lost_values(&self) -> bool {
+        self.running().has_lost_values
+    }
+
     /// The injected corruption, and the files of which a read has failed.
     pub(super) fn hits(&self) -> Hits {
         let mut hits = self.hits.clone();
