@@ -484,6 +484,12 @@ gate_small_disks() {
     ignored_tests server it ctl::doctor
 }
 
+# The peaks of a debug build say nothing about the product's.
+gate_small_memory() {
+    need_optimized quorate quoratectl
+    timeout 1200 server/tests/faults/small_memory.py "$optimized/quorate"
+}
+
 # Needs a kernel with btrfs.
 gate_btrfs() {
     PATH=$PATH:/usr/sbin need mkfs.btrfs btrfs-progs

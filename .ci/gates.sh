@@ -75,6 +75,7 @@ row tracing release servers @product $i/opentelemetry -- gate_tracing
 row encryption release servers @product $t/faults/encryption.py docs/security.md -- gate_encryption
 
 row stress release alone @product @it -- gate_stress
+row small_memory release alone @product $t/faults/{small_memory.py,slow_checkpoints.c} -- gate_small_memory
 row health release alone @product @it -- gate_health
 row upgrade release alone @product @it @engine -- gate_upgrade
 row instructions release alone @product benches/instructions.{py,txt} -- gate_instructions
