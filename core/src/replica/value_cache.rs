@@ -9,7 +9,7 @@ use super::{Replica, ReplyBody};
 use crate::ids::V2Index;
 use crate::store::{ColdKeys, Hand, Store};
 
-/// Eviction frees this fraction more than it must, because a round through all keys costs the same
+/// Eviction frees this fraction more than it must, because a round through the cache costs the same
 /// however little it takes.
 const SLACK_DIVISOR: u64 = 16;
 
@@ -58,15 +58,16 @@ impl ValueCache {
 impl Replica {
     /// The memory for values that could be cold.
     ///
-    /// As the store outgrows the limit, that falls to a half. Reads then allocate the values that
+    /// As the store outgrows the limit, this falls to a half. Reads then allocate the values that
     /// they return, and the allocator keeps much of that memory for a while.
     fn cache_room(&self) -> u64 {
         let limit = self.policy.memory.and_then(|it| it.cache_bytes_max);
         // Without files, an evicted value could not be read again.
         let limit = limit.filter(|_| self.store.source().files().is_some());
         limit.map_or(u64::MAX, |limit| {
+            let room = limit.saturating_sub(self.store.memory_bytes());
             let excess = self.store.live_bytes().saturating_sub(limit);
-            (limit - excess.min(limit / 2)).saturating_sub(self.store.memory_bytes())
+            room - excess.min(room / 2)
         })
     }
 

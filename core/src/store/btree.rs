@@ -4,6 +4,8 @@
 //! Ranges are given as ranks (positions in key order), so counting, measuring and detaching a
 //! range each cost O(log n).
 //!
+//! A subtree also counts its *cached* values, so that eviction can skip those that have none.
+//!
 //! Each node has *hints*, a compact copy of the start of its keys that narrows a search (see the
 //! module `hints`), so every change to a node's items must update them. A node's *width* is its
 //! number of entries or children. The parameter `displaced` is the counter behind
@@ -30,6 +32,11 @@ pub(super) trait ByteSize {
     fn byte_size(&self) -> u64 {
         0
     }
+
+    /// Whether this is a value in memory that could be left on disk.
+    fn is_cached(&self) -> bool {
+        false
+    }
 }
 
 /// An ordered map.
@@ -46,6 +53,7 @@ pub(super) struct BTree<K, V> {
 struct Subtree<K, V> {
     len: usize,
     bytes: u64,
+    cached: usize,
     node: Arc<Node<K, V>>,
 }
 
@@ -76,6 +84,7 @@ impl<K: SortKey, V> Default for BTree<K, V> {
         let root = Subtree {
             len: 0,
             bytes: 0,
+            cached: 0,
             node: Arc::new(Node::leaf(Vec::new())),
         };
         Self { root, displaced: 0 }
@@ -200,6 +209,15 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
         leaves.flatten()
     }
 
+    /// The entries with cached values from `rank` on. Each costs at most one descent.
+    pub(super) fn cached_from(&self, mut rank: usize) -> impl Iterator<Item = &(K, V)> {
+        core::iter::from_fn(move || {
+            let (found, entry) = self.root.next_cached(rank)?;
+            rank = found + 1;
+            Some(entry)
+        })
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &(K, V)> {
         self.iter_from(0)
     }
@@ -268,9 +286,14 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> BTree<K, V> {
 
 impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
     fn new(node: Node<K, V>) -> Self {
-        let (len, bytes) = node.totals();
+        let (len, bytes, cached) = node.totals();
         let node = Arc::new(node);
-        Self { len, bytes, node }
+        Self {
+            len,
+            bytes,
+            cached,
+            node,
+        }
     }
 
     fn unshare(&mut self, displaced: &mut u64) -> &mut Node<K, V> {
@@ -296,11 +319,34 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
         }
     }
 
+    /// The first entry with a cached value from `rank` on, and its rank.
+    fn next_cached(&self, rank: usize) -> Option<(usize, &(K, V))> {
+        if self.cached == 0 || rank >= self.len {
+            return None;
+        }
+        match &*self.node {
+            Node::Leaf(entries, _) => {
+                let mut entries = entries.iter().enumerate().skip(rank);
+                entries.find(|(_, (_, value))| value.is_cached())
+            }
+            Node::Branch(children, _) => {
+                let mut end = 0;
+                children.iter().find_map(|(_, child)| {
+                    let start = end;
+                    end += child.len;
+                    let (found, entry) = child.next_cached(rank.saturating_sub(start))?;
+                    Some((start + found, entry))
+                })
+            }
+        }
+    }
+
     /// Takes `entry`, or exchanges values with it if its key exists; passing it by value would copy
     /// it twice at each level. Returns the new right sibling if this node had to split.
     fn insert(&mut self, entry: &mut Option<(K, V)>, displaced: &mut u64) -> Option<Child<K, V>> {
         let (key, value) = entry.as_mut()?;
         let (key_bytes, value_bytes) = (key.byte_size(), value.byte_size());
+        self.cached += usize::from(value.is_cached());
         let split = match self.unshare(displaced) {
             Node::Leaf(entries, hints) => match search(entries, hints, key) {
                 Ok(at) => {
@@ -318,12 +364,16 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
             }
         };
         match entry {
-            Some((_, old)) => self.bytes = self.bytes - old.byte_size() + value_bytes,
+            Some((_, old)) => {
+                self.bytes = self.bytes - old.byte_size() + value_bytes;
+                self.cached -= usize::from(old.is_cached());
+            }
             None => (self.len, self.bytes) = (self.len + 1, self.bytes + key_bytes + value_bytes),
         }
         if let Some((_, right)) = &split {
             self.len -= right.len;
             self.bytes -= right.bytes;
+            self.cached -= right.cached;
         }
         split
     }
@@ -350,6 +400,7 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
         };
         self.len -= 1;
         self.bytes -= entry.0.byte_size() + entry.1.byte_size();
+        self.cached -= usize::from(entry.1.is_cached());
         Some(entry)
     }
 
@@ -389,7 +440,7 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
                 Self::merge_around(children, hints, edge, width, displaced);
             }
         }
-        (self.len, self.bytes) = self.node.totals();
+        (self.len, self.bytes, self.cached) = self.node.totals();
     }
 
     /// Repairs a branch after a removal that began in the child at position `edge`. Merges small
@@ -422,6 +473,7 @@ impl<K: SortKey + Clone + ByteSize, V: Clone + ByteSize> Subtree<K, V> {
         let left = &mut children[left].1;
         left.len += right.len;
         left.bytes += right.bytes;
+        left.cached += right.cached;
         match (left.unshare(displaced), right.unshare(displaced)) {
             (Node::Leaf(left, hints), Node::Leaf(right, _)) => {
                 left.append(right);
@@ -458,16 +510,20 @@ impl<K: ByteSize, V: ByteSize> Node<K, V> {
         }
     }
 
-    fn totals(&self) -> (usize, u64) {
+    /// The number of entries, their size, and the number of cached values.
+    fn totals(&self) -> (usize, u64, usize) {
         match self {
             Self::Leaf(entries, _) => {
                 let sizes = entries.iter().map(|(k, v)| k.byte_size() + v.byte_size());
-                (entries.len(), sizes.sum())
+                let cached = entries.iter().filter(|(_, value)| value.is_cached());
+                (entries.len(), sizes.sum(), cached.count())
             }
             Self::Branch(children, _) => {
-                children.iter().fold((0, 0), |(len, bytes), (_, child)| {
-                    (len + child.len, bytes + child.bytes)
-                })
+                children
+                    .iter()
+                    .fold((0, 0, 0), |(len, bytes, cached), (_, child)| {
+                        (len + child.len, bytes + child.bytes, cached + child.cached)
+                    })
             }
         }
     }
@@ -577,6 +633,10 @@ mod tests {
         fn byte_size(&self) -> u64 {
             u64::from(*self)
         }
+
+        fn is_cached(&self) -> bool {
+            self.is_multiple_of(5)
+        }
     }
 
     impl SortKey for u16 {}
@@ -606,7 +666,7 @@ mod tests {
     }
 
     fn check_shape<K: ByteSize>(tree: &Subtree<K, u16>) -> Shape {
-        assert_eq!((tree.len, tree.bytes), tree.node.totals());
+        assert_eq!((tree.len, tree.bytes, tree.cached), tree.node.totals());
         assert!(tree.node.width() <= FANOUT);
         let Node::Branch(children, _) = &*tree.node else {
             return Shape { depth: 1, nodes: 1 };
@@ -631,6 +691,10 @@ mod tests {
     fn assert_equal(tree: &BTree<Vec<u8>, u16>, model: &BTreeMap<Vec<u8>, u16>) {
         check_shape(&tree.root);
         assert!(tree.iter().map(|(key, value)| (key, value)).eq(model));
+        for rank in [0, model.len() / 3, model.len()] {
+            let cached = tree.iter_from(rank).filter(|(_, value)| value.is_cached());
+            assert!(tree.cached_from(rank).eq(cached));
+        }
         let mut bytes = 0;
         for (rank, (key, value)) in model.iter().enumerate() {
             assert_eq!((tree.get(key), tree.rank(key)), (Some(value), rank));

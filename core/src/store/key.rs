@@ -163,6 +163,21 @@ impl ByteSize for Key {
     fn byte_size(&self) -> u64 {
         NODE_OVERHEAD + self.value.len() as u64
     }
+
+    fn is_cached(&self) -> bool {
+        self.value.is_evictable() && self.value.cold().is_none()
+    }
+}
+
+/// Joins ascending keys of the two trees in order.
+fn merge<'a>(
+    trees: [impl Iterator<Item = &'a (Value, Key)>; 2],
+) -> impl Iterator<Item = &'a (Value, Key)> {
+    let [mut paths, mut others] = trees.map(Iterator::peekable);
+    core::iter::from_fn(move || {
+        let path = paths.next_if(|path| others.peek().is_none_or(|other| path.0 < other.0));
+        path.or_else(|| others.next())
+    })
 }
 
 /// All keys. Cloning costs O(1).
@@ -214,15 +229,19 @@ impl Keys {
         range: &KeyRange,
         count: usize,
     ) -> impl Iterator<Item = &'a (Value, Key)> + use<'a> {
-        let [mut paths, mut others] = [&self.paths, &self.others].map(|tree| {
+        merge([&self.paths, &self.others].map(|tree| {
             let ranks = ranks(tree, range);
             let count = count.min(ranks.len());
-            tree.iter_from(ranks.end - count).take(count).peekable()
-        });
-        core::iter::from_fn(move || {
-            let path = paths.next_if(|path| others.peek().is_none_or(|other| path.0 < other.0));
-            path.or_else(|| others.next())
-        })
+            tree.iter_from(ranks.end - count).take(count)
+        }))
+    }
+
+    /// The keys from `first` on whose values could be evicted, in order.
+    pub(super) fn cached_from<'a>(
+        &'a self,
+        first: &[u8],
+    ) -> impl Iterator<Item = &'a (Value, Key)> + use<'a> {
+        merge([&self.paths, &self.others].map(|tree| tree.cached_from(tree.rank(first))))
     }
 
     pub(super) const fn bytes(&self) -> u64 {

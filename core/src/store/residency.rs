@@ -1,7 +1,7 @@
 //! Moves the values of live keys out of memory and back. Nothing replicated changes by that.
 //!
 //! Eviction approximates "least recently used" by the clock algorithm: a *hand* goes round the
-//! keys, and takes the values that have not been used since it last passed them.
+//! cached values, and takes those that have not been used since it last passed them.
 //!
 //! Applying an entry passes references on wherever it can. The few values whose bytes it needs are
 //! its *operands*, and must be resident before it begins.
@@ -88,6 +88,25 @@ impl Footprint {
     }
 }
 
+impl Hand {
+    /// Visits at most `count_max` of `keys`, the rest of its round, while `visit` returns true.
+    /// Returns their number.
+    fn advance<'a>(
+        &mut self,
+        mut keys: impl Iterator<Item = &'a (Value, Key)>,
+        count_max: usize,
+        mut visit: impl FnMut(&Value, &Key) -> bool,
+    ) -> u64 {
+        let mut visited = 0;
+        let step = keys.by_ref().take(count_max);
+        let _ = (step.inspect(|_| visited += 1)).all(|(name, key)| visit(name, key));
+        let next = keys.next().map(|(name, _)| name.clone());
+        self.rounds = self.rounds.saturating_add(next.is_none().into());
+        self.next = next.unwrap_or_default();
+        visited
+    }
+}
+
 impl ColdKeys {
     pub(crate) const fn len(&self) -> usize {
         self.names.len()
@@ -171,15 +190,16 @@ impl Store {
     /// A durable checkpoint has the writes through `saved`, and no other value can be read back.
     pub(crate) fn evict(&mut self, hand: &mut Hand, saved: V2Index, bytes_max: u64) {
         let (mut excess, mut unused) = (self.cached_bytes().saturating_sub(bytes_max), Vec::new());
-        self.advance_hand(hand, |name, key| {
+        let keys = self.keyspace.all().cached_from(&hand.next);
+        let visited = hand.advance(keys, self.thresholds.value_batch_max, |name, key| {
             let is_saved = key.changed().modified().revision <= saved;
-            let is_cached = key.value.is_evictable() && key.value.cold().is_none();
-            if is_cached && !key.value.take_used() && is_saved {
+            if !key.value.take_used() && is_saved {
                 excess = excess.saturating_sub(key.value.len() as u64);
                 unused.push(name.clone());
             }
             excess > 0
         });
+        self.work.add(visited * work::VISIT);
         for name in unused {
             self.evict_key(&name);
         }
@@ -189,12 +209,14 @@ impl Store {
     /// enough for one read or has `bytes_max`.
     pub(crate) fn find_cold_keys(&mut self, hand: &mut Hand, cold: &mut ColdKeys, bytes_max: u64) {
         let count_max = self.thresholds.value_batch_max;
-        self.advance_hand(hand, |name, key| {
+        let keys = self.keyspace.all().range(&KeyRange::new(&hand.next, &[0]));
+        let visited = hand.advance(keys, count_max, |name, key| {
             if let Some(reference) = key.value.cold() {
                 cold.push(name, reference);
             }
             !cold.is_full(count_max) && cold.bytes < bytes_max
         });
+        self.work.add(visited * work::VISIT);
     }
 
     /// Those of `keys` that are still cold and current. The others may be gone from the disk.
@@ -316,20 +338,6 @@ impl Store {
             }
         }
         Ok(())
-    }
-
-    /// Visits keys from `hand` on while `visit` returns true, for at most one step and one round.
-    fn advance_hand(&mut self, hand: &mut Hand, mut visit: impl FnMut(&Value, &Key) -> bool) {
-        let rest = KeyRange::new(&hand.next, &[0]);
-        let mut keys = self.keyspace.all().range(&rest);
-        let step = keys.by_ref().take(self.thresholds.value_batch_max);
-        let mut visited = 0;
-        let _ = (step.inspect(|_| visited += 1)).all(|(name, key)| visit(name, key));
-        let next = keys.next().map(|(name, _)| name.clone());
-        hand.rounds = hand.rounds.saturating_add(next.is_none().into());
-        hand.next = next.unwrap_or_default();
-        drop(keys);
-        self.work.add(visited * work::VISIT);
     }
 
     fn evict_key(&mut self, name: &Value) {

@@ -119,7 +119,7 @@ def slow_checkpoints_fail_no_write(server):
         with cluster, ThreadPoolExecutor() as pool:
             leader = cluster.leader()
             bench = [f"{server}ctl", f"--endpoints={leader.url}", "--no-sync", "bench", "put"]
-            bench += ["--api=v3", "--json", "--keep", "--clients=96", "--keys=500"]
+            bench += ["--api=v3", "--json", "--keep", "--prefix=/key", "--clients=96", "--keys=500"]
             load = pool.submit(run, *bench, "--value-size=100000", "--duration=40s", succeeds=None)
             failures, longest = 0, 0.0
             while not load.done():

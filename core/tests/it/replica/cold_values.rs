@@ -65,8 +65,8 @@ fn a_start_fills_the_cache_and_a_lower_limit_empties_it() {
     assert_eq!(member.store().cached_bytes(), 10 * VALUE_BYTES as u64);
 
     let keys_bytes = member.store().memory_bytes();
-    // The store is far larger than this limit, so half of it applies.
-    limit_cache(&mut member, 2 * (keys_bytes + 2 * VALUE_BYTES as u64));
+    // The store is far larger than this limit, so the cache gets half of what the keys leave.
+    limit_cache(&mut member, keys_bytes + 4 * VALUE_BYTES as u64);
     serve_reads(&mut member);
     assert_eq!(member.store().cold_key_count(), 9);
     assert_eq!(member.store().hash(), hash);
