@@ -135,13 +135,23 @@ impl Replica {
         cache.warm_up.take_if(|hand| hand.rounds > 0);
     }
 
-    /// Has the cold values of a small read loaded, since they may soon be read again.
+    /// Keeps the values of a small read in memory, or has them loaded, since they may soon be read
+    /// again.
     pub(super) fn promote(&mut self, body: &ReplyBody) {
-        let count_max = self.store.thresholds.value_batch_max;
-        if self.store.cold_key_count() == 0
-            || self.cache.wanted.is_full(count_max)
-            || self.store.cached_bytes() >= self.cache_room()
+        // Every value begins as used, and stays so until eviction has passed it.
+        if self.store.cold_key_count() == 0 {
+            return;
+        }
+        if let ReplyBody::V3(outcome) = body {
+            let kvs = outcome.small_range().iter();
+            kvs.for_each(|kv| self.store.mark_used(&kv.key, &kv.value));
+        } else if let ReplyBody::Found { node, .. } = body
+            && let Some(value) = &node.node.value
         {
+            self.store.mark_used(node.path.as_key(), value);
+        }
+        let count_max = self.store.thresholds.value_batch_max;
+        if self.cache.wanted.is_full(count_max) || self.store.cached_bytes() >= self.cache_room() {
             return;
         }
         match body {

@@ -41,6 +41,8 @@ pub(super) struct Key {
     has_ttl: bool,
     /// Whether a read of the past has restored it from history, with which its value can vanish.
     pub(super) is_from_history: bool,
+    /// Whether its value was written, loaded or read since eviction last passed it.
+    pub(super) is_used: bool,
 }
 
 // This size determines the resident memory of a large store.
@@ -63,6 +65,7 @@ impl Key {
             lease: row.lease.map_or(0, |id| id.get().cast_signed()),
             has_ttl: row.lease.is_some(),
             is_from_history: false,
+            is_used: true,
         }
     }
 

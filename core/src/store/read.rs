@@ -91,7 +91,6 @@ impl Store {
     pub(crate) fn find(&self, path: &Path, recursive: bool) -> Result<Found, StoreError> {
         let found = self.keyspace.find(path);
         let stored = self.state(found.map_err(|reason| self.refusal(reason))?);
-        stored.value.iter().for_each(Stored::mark_used);
         Ok(match stored.try_map(Stored::resident) {
             Ok(node) => {
                 let listing = || Listing::new(self.snapshot(), path, recursive);

@@ -189,17 +189,23 @@ impl Store {
     /// Advances `hand` by one step, and evicts unused values until at most `bytes_max` are cached.
     /// A durable checkpoint has the writes through `saved`, and no other value can be read back.
     pub(crate) fn evict(&mut self, hand: &mut Hand, saved: V2Index, bytes_max: u64) {
-        let (mut excess, mut unused) = (self.cached_bytes().saturating_sub(bytes_max), Vec::new());
+        let mut excess = self.cached_bytes().saturating_sub(bytes_max);
+        let (mut used, mut unused) = (Vec::new(), Vec::new());
         let keys = self.keyspace.all().cached_from(&hand.next);
         let visited = hand.advance(keys, self.thresholds.value_batch_max, |name, key| {
             let is_saved = key.changed().modified().revision <= saved;
-            if !key.value.take_used() && is_saved {
+            if key.is_used {
+                used.push(name.clone());
+            } else if is_saved {
                 excess = excess.saturating_sub(key.value.len() as u64);
                 unused.push(name.clone());
             }
             excess > 0
         });
         self.work.add(visited * work::VISIT);
+        for name in used {
+            self.change_key_locally(&name, |key| key.is_used = false);
+        }
         for name in unused {
             self.evict_key(&name);
         }
@@ -217,6 +223,21 @@ impl Store {
             !cold.is_full(count_max) && cold.bytes < bytes_max
         });
         self.work.add(visited * work::VISIT);
+    }
+
+    /// Keeps the value of the key `name` from the next pass of eviction, if a read has returned
+    /// `value` for it.
+    pub(crate) fn mark_used(&mut self, name: &Value, value: &[u8]) {
+        let is_large = value.len() >= self.thresholds.large_value_bytes;
+        if is_large
+            && self
+                .keyspace
+                .all()
+                .get(name)
+                .is_some_and(|key| !key.is_used)
+        {
+            self.change_key_locally(name, |key| key.is_used = true);
+        }
     }
 
     /// Those of `keys` that are still cold and current. The others may be gone from the disk.
@@ -353,9 +374,14 @@ impl Store {
 
     /// Replaces the value of an existing key by another form of the same one.
     fn replace_value(&mut self, name: &Value, value: Stored) {
+        self.change_key_locally(name, |key| (key.value, key.is_used) = (value, true));
+    }
+
+    /// Changes an existing key in a way that is not replicated.
+    fn change_key_locally(&mut self, name: &Value, change: impl FnOnce(&mut Key)) {
         let mut key = self.keyspace.all().get(name).expect("it was found").clone();
         self.keyspace.footprint.subtract(name, &key);
-        key.value = value;
+        change(&mut key);
         self.keyspace.footprint.add(name, &key);
         let tree = self.keyspace.all_mut().tree(Path::can_name_key(name));
         tree.swap(name.clone(), key);

@@ -7,8 +7,6 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
-use core::sync::atomic::AtomicBool;
-use core::sync::atomic::Ordering::Relaxed;
 
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
@@ -79,8 +77,6 @@ struct Large {
     bytes: Option<Value>,
     /// Whether the tables may have it inside its row, where no reference can find it.
     is_pinned: bool,
-    /// Whether it was written or read since eviction last passed it.
-    is_used: AtomicBool,
 }
 
 impl Stored {
@@ -107,7 +103,6 @@ impl Stored {
     fn large(reference: ValueRef, bytes: Option<Value>, is_pinned: bool) -> Self {
         Self(Form::Large(Arc::new(Large {
             reference,
-            is_used: AtomicBool::new(bytes.is_some()),
             bytes,
             is_pinned,
         })))
@@ -177,20 +172,6 @@ impl Stored {
     /// Whether the value can be cold, once a checkpoint has saved it.
     pub(super) fn is_evictable(&self) -> bool {
         self.as_large().is_some_and(|large| !large.is_pinned)
-    }
-
-    /// Keeps the value from the next pass of eviction.
-    pub(super) fn mark_used(&self) {
-        // Reading first keeps threads that share a hot value from contending for it.
-        if let Some(large) = self.as_large().filter(|it| !it.is_used.load(Relaxed)) {
-            large.is_used.store(true, Relaxed);
-        }
-    }
-
-    /// Whether the value was used since the last call.
-    pub(super) fn take_used(&self) -> bool {
-        self.as_large()
-            .is_some_and(|large| large.is_used.swap(false, Relaxed))
     }
 
     /// Appends the value as postcard encodes bytes, but with `content` in place of those.

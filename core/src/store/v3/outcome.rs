@@ -351,6 +351,24 @@ impl Outcome {
         matches!(&self.body, Body::Read(read) if matches!(**read, Read::Cold(..)))
     }
 
+    /// The keys that a small range returns. Their cold values are empty.
+    pub(crate) fn small_range(&self) -> &[KeyValue] {
+        let result = match &self.body {
+            Body::Ready(Ok(Reply::Kv(result))) => result,
+            Body::Read(read) => {
+                let Read::Cold(partial, _) = &**read else {
+                    return &[];
+                };
+                partial.result()
+            }
+            Body::Ready(_) | Body::Written(_) => return &[],
+        };
+        match result {
+            OpResult::Range { kvs, .. } => kvs,
+            OpResult::Put { .. } | OpResult::Delete { .. } | OpResult::Txn { .. } => &[],
+        }
+    }
+
     /// Adds the cold keys of a small read to `keys`, since they may soon be read again.
     pub(crate) fn find_cold_keys(&self, keys: &mut ColdKeys) {
         if let Body::Read(read) = &self.body

@@ -161,6 +161,11 @@ impl Partial {
         self.cold_bytes() + kvs.iter().map(|it| it.value.len() as u64).sum::<u64>()
     }
 
+    /// The result so far, in which the cold values are empty.
+    pub(super) const fn result(&self) -> &OpResult {
+        &self.result
+    }
+
     /// Adds the cold keys of a range to `keys`.
     pub(super) fn find_cold_keys(&self, keys: &mut ColdKeys) {
         if let OpResult::Range { kvs, .. } = &self.result {

@@ -47,7 +47,6 @@ impl Pass<'_> {
         let Some(key) = key.filter(|key| compare.needs_bytes(key)) else {
             return Some(compare.holds(key, None));
         };
-        key.value.mark_used();
         if let Some(bytes) = key.value.bytes() {
             return Some(compare.holds(Some(key), Some(bytes)));
         }

@@ -160,7 +160,6 @@ impl Range {
             if let Some(blank) = &blank {
                 kvs.push_with(name, key, blank.clone());
             } else {
-                key.value.mark_used();
                 kvs.push(name, key);
             }
         }

@@ -73,6 +73,26 @@ fn a_start_fills_the_cache_and_a_lower_limit_empties_it() {
 }
 
 #[test]
+fn a_value_that_was_read_stays_longer_than_the_others() {
+    let (mut member, _files) = cold_member(1 << 20);
+    serve_reads(&mut member);
+    let keys_bytes = member.store().memory_bytes();
+    let is_cold = |member: &Member| {
+        let snapshot = member.store().snapshot();
+        let (_, value) = snapshot.stored_key(&"/5".into()).unwrap();
+        value.cold().is_some()
+    };
+    for values in (4..10).rev() {
+        limit_cache(&mut member, keys_bytes + values * VALUE_BYTES as u64);
+        serve_reads(&mut member);
+        member.read("/5", Consistency::Linearizable);
+        serve_reads(&mut member);
+    }
+    assert_eq!(member.store().cold_key_count(), 8);
+    assert!(!is_cold(&member));
+}
+
+#[test]
 fn a_write_that_needs_a_cold_value_delays_no_other() {
     let (mut member, _files) = cold_member(0);
     let overwrite = member.propose(set("/0"));
