@@ -120,6 +120,8 @@ def slow_checkpoints_fail_no_write(server):
             leader = cluster.leader()
             bench = [f"{server}ctl", f"--endpoints={leader.url}", "--no-sync", "bench", "put"]
             bench += ["--api=v3", "--json", "--keep", "--prefix=/key", "--clients=96", "--keys=500"]
+            # At this disk's speed a put waits 4.8 s on average, so leave the timeout to the member.
+            bench += ["--timeout=10s", "--total-timeout=10s"]
             load = pool.submit(run, *bench, "--value-size=100000", "--duration=40s", succeeds=None)
             failures, longest = 0, 0.0
             while not load.done():
