@@ -75,12 +75,13 @@ impl Replica {
         self.cache = ValueCache::new(&self.store);
         self.operands.on_install();
         self.repairs.is_needed = false;
-        self.schedule.superseded();
         if keeps_log {
             self.repairs.is_switching = true;
+            // Until the tables have switched, a restart replays the backlog, so it still counts.
             self.schedule.begin(last);
             self.outbox.push_back(Output::InstallSnapshot { last });
         } else {
+            self.schedule.superseded();
             self.checkpointed = last;
             self.trimmed = last.index.next();
         }
