@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::iter::Peekable;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use quorate_core::snapshot::{Part, SnapshotHeader, SnapshotRefusal};
 use quorate_core::space::Eviction;
@@ -38,6 +39,8 @@ pub struct VerifiedSnapshot {
     pub(super) store: Box<Store>,
     pub(super) tables: Tables,
     pub(super) slices: Vec<String>,
+    /// The slices that arrived with references to the sender's values.
+    pub(super) packed_slices: Vec<Arc<SliceInfo>>,
 }
 
 /// Why a snapshot could not be built.
@@ -149,7 +152,7 @@ impl<'a> Builder<'a> {
             return sum.finish();
         }
         // It may be from before cluster format 6.
-        sum_with_values(&self.incoming, info.id, values)
+        sum_with_values(&self.incoming, info.id, values, |_, _| {})
     }
 
     fn verify(
@@ -165,7 +168,7 @@ impl<'a> Builder<'a> {
         // Each slice is left out (`bytes` is `None`: the sender lacks it, or this member declined
         // it), was received, or is reused from this member's history. Go from newest to oldest: if
         // a slice to reuse is gone, it and all older ones count as left out.
-        let mut is_evicted = false;
+        let (mut is_evicted, mut packed_slices) = (false, Vec::new());
         for file in header.slices.iter_mut().rev() {
             if is_evicted {
                 file.bytes = None;
@@ -173,17 +176,10 @@ impl<'a> Builder<'a> {
             let path = self.incoming.path().join(slice::file_name(file.id));
             let position = slices.binary_search_by_key(&file.id, |info| info.id);
             let info = position.ok().map(|at| &slices[at]);
-            // A received slice replaces the local one before the tables are switched, but may need
-            // values that only the new tables have. A crash in between would lose it.
-            if header.packing.is_some()
-                && self.disk().exists(&path).map_err(disk_error)?
-                && info.is_some_and(|info| is_intact(local, info))
-            {
-                self.disk().remove_file(&path).map_err(disk_error)?;
-            }
             let sum = if file.bytes.is_none() {
                 None
             } else if self.disk().exists(&path).map_err(disk_error)? {
+                packed_slices.extend(info.filter(|_| header.packing.is_some()).cloned());
                 info.and_then(|info| self.sum_of_received(info, tables.values(), received))
             } else {
                 let sum = history::adopt(local, file.id, &mut writer, &self.incoming);
@@ -212,22 +208,40 @@ impl<'a> Builder<'a> {
             store: Box::new(store),
             tables,
             slices: self.incoming.list().map_err(disk_error)?,
+            packed_slices,
         })
     }
 }
 
 /// The sum of a slice, unless it or one of its values is unreadable.
-fn sum_with_values(files: &Directory, id: SliceId, values: &Values) -> Option<SliceSum> {
+fn sum_with_values(
+    files: &Directory,
+    id: SliceId,
+    values: &Values,
+    mut on_value: impl FnMut(ValueRef, &[u8]),
+) -> Option<SliceSum> {
     let (mut sum, mut reader) = (Summer::default(), Reader::new(values));
-    let add = |record: &[u8]| sum.add_loading(record, |it| reader.read(it).map(Value::new));
+    let add = |record: &[u8]| {
+        sum.add_loading(record, |reference| {
+            let value = reader.read(reference)?;
+            on_value(*reference, value);
+            Ok(Value::new(value))
+        });
+    };
     history::visit_records(files, id, add).ok()?;
     sum.finish()
 }
 
-fn is_intact(local: &SliceFiles, info: &SliceInfo) -> bool {
-    !history::is_marked(&local.directory, info.id)
-        && sum_with_values(&local.directory, info.id, &local.values.load())
-            .is_some_and(|sum| info.adds_up_to(&sum))
+/// Copies the values of this member's own slice `info` to `tables`, and returns whether the slice
+/// is intact and can now be read with them.
+pub(super) fn keep_local(local: &SliceFiles, info: &SliceInfo, tables: &Tables) -> bool {
+    if history::is_marked(&local.directory, info.id) {
+        return false;
+    }
+    let mut writer = Writer::new(tables.values());
+    let copy = |reference, value: &[u8]| writer.add(reference, value);
+    let sum = sum_with_values(&local.directory, info.id, &local.values.load(), copy);
+    writer.finish().is_ok() && sum.is_some_and(|sum| info.adds_up_to(&sum))
 }
 
 /// The values that have arrived, ascending.

@@ -14,16 +14,16 @@ use std::sync::{Arc, Mutex, TryLockError};
 use quorate_core::snapshot::{
     Part, Receiver, SnapshotFrame, SnapshotHeader, SnapshotReply, TransferLimits,
 };
-use quorate_core::store::{SliceId, Store};
+use quorate_core::store::{SliceId, SliceInfo, Store};
 use quorate_core::wal::slice;
 use quorate_core::{Index, Instant, LogId};
 use tracing::info;
 
-use super::build::{BuildError, Builder, VerifiedSnapshot};
+use super::build::{BuildError, Builder, VerifiedSnapshot, keep_local};
 use super::source::Summary;
 use crate::disk::unless_missing;
 use crate::error::StartError;
-use crate::history::{self, SliceFiles};
+use crate::history::{self, SliceFiles, index};
 use crate::layout::Layout;
 use crate::sync::lock;
 use crate::tables::Tables;
@@ -69,6 +69,7 @@ struct Verified {
     summary: Summary,
     tables: Tables,
     slices: Vec<String>,
+    packed_slices: Vec<Arc<SliceInfo>>,
 }
 
 /// The tables of a newly installed snapshot.
@@ -224,6 +225,7 @@ impl Incoming {
                     summary: Summary::from(&*built.store),
                     tables: built.tables,
                     slices: built.slices,
+                    packed_slices: built.packed_slices,
                 });
                 let reply = state.receiver.on_verified(Ok(built.store.applied()));
                 (reply, Ok(built.store))
@@ -254,9 +256,10 @@ impl Incoming {
     ///
     /// That snapshot has not been received. Core installs only snapshots that it was given.
     pub fn install(&self, last: LogId) -> Result<Installed, StartError> {
-        let Some(snapshot) = self.take_verified(last) else {
+        let Some(mut snapshot) = self.take_verified(last) else {
             panic!("{last} never arrived");
         };
+        self.prefer_local_slices(&mut snapshot);
         let (builder, previous_generation) = (self.builder(), lock(&self.state).generation);
         let generation = previous_generation + 1;
         let switched = self.switch(&builder, &snapshot.slices, generation);
@@ -278,6 +281,18 @@ impl Incoming {
             summary: snapshot.summary,
             superseded: self.layout.tables(previous_generation),
         })
+    }
+
+    /// Leaves out each received slice that this member has too. It would replace the local one
+    /// before the tables are switched, but needs values that only the new tables have, so a crash
+    /// in between would lose it. Checkpoints write slices until the installation begins.
+    fn prefer_local_slices(&self, snapshot: &mut Verified) {
+        for info in std::mem::take(&mut snapshot.packed_slices) {
+            if keep_local(&self.local, &info, &snapshot.tables) {
+                let names = [slice::file_name(info.id), index::file_name(info.id)];
+                snapshot.slices.retain(|name| !names.contains(name));
+            }
+        }
     }
 
     fn switch(&self, builder: &Builder<'_>, slices: &[String], to: u64) -> Result<(), StartError> {
