@@ -213,7 +213,8 @@ impl<'a> Cluster<'a> {
 
     /// Restarts a member whose disk is idle without the list of its WAL's segments.
     pub(super) fn lose_segment_list(&mut self, node_index: usize) {
-        let last = self.nodes.replica(node_index).raft().last().index;
+        // An entry that has just arrived is in the replica's log, but not yet on the disk.
+        let last = self.nodes.replica(node_index).raft().persisted_index();
         self.0.restart(node_index);
         self.storages[node_index].lose_segment_list();
         self.0.nodes[node_index].impaired = true;
