@@ -204,10 +204,12 @@ impl Simulation {
         };
         let stream = super::STREAM | node_index as u64;
         let mut draw = self.ctx.draw(Purpose::Checkpoint, stream, self.ctx.now.0);
-        // Slow collections let checkpoints and snapshots happen between their steps.
+        // Slow collections let checkpoints and snapshots happen between their steps. `calm` has
+        // none: a snapshot waits for a defragmentation, and its receiver would rightly step aside.
+        let may_be_slow = self.ctx.is_fault_phase() && !self.ctx.options.is_calm();
         let timeout_max = self.ctx.timeout_max();
         let mean = match wake_up {
-            None if self.ctx.is_fault_phase() && draw.one_in(8) => timeout_max / 4,
+            None if may_be_slow && draw.one_in(8) => timeout_max / 4,
             None if self.heal.as_ref().is_some_and(Heal::starves_collections) => timeout_max * 100,
             None | Some(_) => Duration::from_micros(200),
         };
