@@ -253,7 +253,11 @@ async fn open_with_a_stored_value(scratch: &Scratch, space: &DiskSpace) -> (Node
     write(&node, "/key", &"x".repeat(3000)).await;
     fill(&node, 0, 600, &mut Contents::new()).await;
     running.stop().await.expect("a clean shutdown");
-    open_on(scratch.path(), space).await
+    let (node, running) = open_on(scratch.path(), space).await;
+    // A start serves before it has loaded the values, and only those in memory can repair a file.
+    let is_loaded = || node.metrics().encode().contains("quorate_cold_keys 0\n");
+    eventually("the value to load", async || is_loaded().then_some(())).await;
+    (node, running)
 }
 
 #[tokio::test]
