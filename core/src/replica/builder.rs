@@ -166,7 +166,7 @@ impl Replica {
             watch_headers: BTreeMap::new(),
             requests: Requests::default(),
             policy: Policy::default(),
-            memory: MemoryPlan::new(&config, &Policy::default(), 0),
+            memory: MemoryPlan::new(&config, &Policy::default(), 0, 0),
             budget: Budget::default(),
             v3: V3State::new(seed.rotate_left(32)),
             checkpointed: store.applied(),

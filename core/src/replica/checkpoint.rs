@@ -218,6 +218,10 @@ impl Schedule {
         }
         let room = backlog_max.checked_sub(backlog)?.saturating_sub(coming);
         (self.paced_backlog, self.is_saturated) = (backlog, estimate.is_slow);
+        if self.in_flight.is_none() {
+            // The estimate grows with the wait, so most of the room is left when it ends.
+            return Some(estimate.rate_for(room));
+        }
         // These bytes make up the next checkpoint, beside which writes need room too. A follower
         // takes more, so that it keeps up with a leader whose checkpoints are about as slow.
         let (next_max, share_min) = if accepted.is_some() {

@@ -1,9 +1,10 @@
 //! Divides a member's memory: derives the sizes of its log and caches from what its data leaves.
 //!
 //! The allocator, the process, the clients and two copies of the data come first. The second copy
-//! is a received snapshot, the log that a leader keeps while it sends one, or the keys of an old
-//! revision. The rest is the *room*. While that is less than the log and the caches can take at
-//! their full sizes, all of them shrink by the same factor.
+//! is a received snapshot, the log that a leader keeps while it sends one, the keys of an old
+//! revision, or the writes beside the checkpoint of a large delete. The rest is the *room*. While
+//! that is less than the log and the caches can take at their full sizes, all of them shrink by the
+//! same factor.
 //!
 //! The plan is made again after each checkpoint, which is also when the log is trimmed.
 
@@ -31,6 +32,10 @@ const SHARES: usize = 16;
 /// of their usual rates, which makes it last as long.
 const SNAPSHOT_LOG_SHARES_MIN: usize = 8;
 const CATCH_UP_RATE_SHARES_MIN: usize = 4;
+
+/// Deleted data needs no second copy, so the backlog's limit grows by this fraction of it while the
+/// delete is saved. Paced writes can reach twice the limit, and tiny ones take four times their size.
+const DELETED_DIVISOR: u64 = 8;
 
 /// A watch that reads slowly keeps its slice loaded, and must not hold up all others.
 const COLD_SLICES_MIN: usize = 2;
@@ -72,6 +77,9 @@ pub struct MemoryPlan {
     pub view_bytes: u64,
     catch_up_rate: u64,
     shares: usize,
+    /// The memory of the data that the plan is for, and that of the recently deleted data.
+    data_bytes: u64,
+    deleted_bytes: u64,
 }
 
 /// With this eighth, values of 2 KiB or more reach the quota before the limit of the memory.
@@ -107,12 +115,16 @@ impl MemoryLimit {
     /// Lets a quota that was chosen use the room of the second copy too, but no more.
     #[must_use]
     pub fn allowing(self, quota_bytes: u64) -> Self {
-        let one_copy = (self.total_bytes / 5 * 4).saturating_sub(PROCESS_BYTES + WORKING_BYTES);
-        let chosen = memory_for(quota_bytes).min(one_copy);
+        let chosen = memory_for(quota_bytes).min(self.copies_bytes());
         Self {
             data_bytes_max: self.data_bytes_max.map(|bytes| bytes.max(chosen)),
             ..self
         }
+    }
+
+    /// The most that all copies of the data can take together.
+    const fn copies_bytes(self) -> u64 {
+        (self.total_bytes / 5 * 4).saturating_sub(PROCESS_BYTES + WORKING_BYTES)
     }
 
     /// The cold values that one response may load, beside a store of `live_bytes`.
@@ -144,8 +156,14 @@ impl MemoryLimit {
 }
 
 impl MemoryPlan {
-    /// The plan for keys and values that take `data_bytes` of memory.
-    pub(super) fn new(config: &Config, policy: &Policy, data_bytes: u64) -> Self {
+    /// The plan for keys and values that take `data_bytes` of memory, after a delete of
+    /// `deleted_bytes`.
+    pub(super) fn new(
+        config: &Config,
+        policy: &Policy,
+        data_bytes: u64,
+        deleted_bytes: u64,
+    ) -> Self {
         let shares = policy.memory.map_or(SHARES, |it| it.shares(data_bytes));
         let has_fixed_log = policy.memory.is_some_and(|it| it.has_fixed_log);
         let log_shares = if has_fixed_log { SHARES } else { shares };
@@ -165,7 +183,16 @@ impl MemoryPlan {
         };
         // Writes must not be throttled while a checkpoint takes its usual time.
         let backlog_min = checkpoint_bytes_max.saturating_mul(4);
-        let backlog = |full| shrink(full).max(backlog_min).min(full);
+        let second_copy =
+            (policy.memory).map_or(0, |it| it.copies_bytes().saturating_sub(data_bytes));
+        let extra = deleted_bytes.min(second_copy) / DELETED_DIVISOR;
+        let extra = usize::try_from(extra).unwrap_or(usize::MAX);
+        let backlog = |full| {
+            shrink(full)
+                .max(backlog_min)
+                .saturating_add(extra)
+                .min(full)
+        };
         let view_bytes = usize::try_from(policy.thresholds.view_bytes_max).unwrap_or(usize::MAX);
         let cold_slices = shrink(config.cold_slices_max).max(COLD_SLICES_MIN);
         Self {
@@ -177,6 +204,8 @@ impl MemoryPlan {
             cold_slices: cold_slices.min(config.cold_slices_max),
             view_bytes: shrink(view_bytes) as u64,
             shares,
+            data_bytes,
+            deleted_bytes,
         }
     }
 
@@ -202,9 +231,24 @@ impl Replica {
         PROCESS_BYTES + WORKING_BYTES + copies * self.store.memory_bytes()
     }
 
+    fn data_bytes(&self) -> u64 {
+        self.store.memory_bytes() + self.store.cached_bytes()
+    }
+
+    /// Raises the backlog's limit as far as the data has shrunk since the plan was made.
+    pub(super) fn plan_for_deletes(&mut self) {
+        let planned = self.memory.data_bytes;
+        let deleted = planned.saturating_sub(self.data_bytes());
+        if deleted > self.memory.deleted_bytes {
+            self.memory = MemoryPlan::new(&self.config, &self.policy, planned, deleted);
+        }
+    }
+
     pub(super) fn plan_memory(&mut self) {
-        let data_bytes = self.store.memory_bytes() + self.store.cached_bytes();
-        self.memory = MemoryPlan::new(&self.config, &self.policy, data_bytes);
+        // The writes beside one checkpoint make up the next. If the limit fell back at once, they
+        // could exceed it, and stop all further writes.
+        let deleted = self.memory.deleted_bytes / 2;
+        self.memory = MemoryPlan::new(&self.config, &self.policy, self.data_bytes(), deleted);
         self.raft
             .set_log_limits(self.memory.log_bytes, self.memory.snapshot_log_bytes);
         self.raft.thresholds.catch_up_rate_max = self.memory.catch_up_rate;
@@ -230,13 +274,17 @@ mod tests {
 
     /// The log, the largest checkpoint, its backlog and the views. All sizes are in MiB.
     fn sizes(memory: u64, data: u64, has_flags: bool) -> [usize; 4] {
+        sizes_after_delete(memory, data, 0, has_flags)
+    }
+
+    fn sizes_after_delete(memory: u64, data: u64, deleted: u64, has_flags: bool) -> [usize; 4] {
         let config = Config::default();
         let mut policy = Policy::production(&config, 0);
         let mut limit = MemoryLimit::new(memory << 20, (memory / 4) << 20);
         limit.has_fixed_log = has_flags;
         policy.memory = Some(limit);
         policy.scales_checkpoints = !has_flags;
-        let plan = MemoryPlan::new(&config, &policy, data << 20);
+        let plan = MemoryPlan::new(&config, &policy, data << 20, deleted << 20);
         let backlog = plan.checkpoint_backlog_max.unwrap();
         let views = plan.view_bytes.try_into().unwrap();
         [plan.log_bytes, plan.checkpoint_bytes_max, backlog, views].map(|it| it >> 20)
@@ -250,6 +298,13 @@ mod tests {
         assert_eq!(sizes(4096, 1228, false), [32, 16, 64, 32]);
         assert_eq!(sizes(512, 150, false), [8, 4, 16, 8]);
         assert_eq!(sizes(0, 150, false), [8, 4, 16, 8]);
+    }
+
+    #[test]
+    fn a_delete_raises_the_backlog_as_far_as_a_second_copy_would_fit() {
+        assert_eq!(sizes_after_delete(512, 150, 80, false), [8, 4, 26, 8]);
+        assert_eq!(sizes_after_delete(512, 300, 300, false), [8, 4, 17, 8]);
+        assert_eq!(sizes_after_delete(16_384, 6_000, 6_000, false)[2], 256);
     }
 
     #[test]

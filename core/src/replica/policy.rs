@@ -195,6 +195,7 @@ impl Replica {
     /// they stay in memory and in the WAL until then. New data also waits while a checkpoint waits
     /// for disk space.
     pub(super) fn update_throttle(&mut self, now: Instant) {
+        self.plan_for_deletes();
         let limit = self.memory.checkpoint_backlog_max;
         let rate = self
             .schedule

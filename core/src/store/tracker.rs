@@ -105,7 +105,8 @@ impl ChangedRows {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&RowKey, Option<&Written>)> {
         let mut erased = Vec::with_capacity(self.erased.iter().map(Vec::len).sum());
         erased.extend(self.erased.iter().flatten());
-        erased.sort_unstable();
+        // A range delete leaves them nearly sorted, which only the stable sort makes use of.
+        erased.sort();
         erased.dedup();
         let mut erased = erased.into_iter().peekable();
         let mut written = self.written.iter().peekable();

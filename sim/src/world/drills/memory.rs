@@ -81,7 +81,10 @@ pub(super) fn run(mut draw: Draw) -> Verdict {
         1 => drill.call(Request::Revoke(LEASE))?,
         _ => drill.propose(make::delete(make::path("/dir"), Scope::Tree))?,
     };
-    // The history of the delete, and its checkpoint.
+    // The history of the delete, and its checkpoint, perhaps beside a reload.
+    for number in 0..count * draw.below(2) {
+        drill.call(put(number))?;
+    }
     let end = drill.cluster.now + Duration::from_secs(1);
     while drill.cluster.now < end {
         drill.step()?;
