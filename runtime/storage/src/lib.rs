@@ -46,6 +46,7 @@ pub mod metrics;
 #[cfg(feature = "os")]
 pub mod os;
 mod prefill;
+pub mod read_ahead;
 pub mod recovery;
 pub mod replaced;
 mod reserve;

@@ -11,8 +11,8 @@ use std::thread;
 use quorate_core::membership::ClusterFormat;
 use quorate_core::store::{DecodedRow, Loader, RowKind, Store, Value, ValueSource};
 
+use crate::read_ahead::read_ahead;
 use crate::rows::Bytes;
-use crate::sync::read_ahead;
 use crate::tables::Tables;
 use crate::values::packed::Packed;
 use crate::values::{Reader, Values, is_corruption};

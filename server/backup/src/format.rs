@@ -10,7 +10,7 @@ use std::{mem, thread};
 
 use quorate_core::store::backup::Record;
 use quorate_core::store::{Snapshot, Unreadable};
-use quorate_storage::sync::read_ahead;
+use quorate_storage::read_ahead::read_ahead;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
