@@ -518,7 +518,10 @@ pub(crate) fn watch(filter: &Filter, next: Option<V2Index>, draw: &mut Draw) -> 
 
 fn range_around(key: &[u8], draw: &mut Draw) -> KeyRange {
     let prefix = &key[..=draw.index(key.len())];
-    match draw.below(7) {
+    // This sorts after the key's directory, but before all that is in it.
+    let last_slash = key.iter().rposition(|&byte| byte == b'/');
+    let beside = suffixed(&key[..last_slash.unwrap_or(0)], b"-");
+    match draw.below(9) {
         0 => KeyRange::all(),
         1 => KeyRange::new(key, b"\0"),
         2 => KeyRange::new(b"\0", key),
@@ -526,6 +529,8 @@ fn range_around(key: &[u8], draw: &mut Draw) -> KeyRange {
             key: suffixed(key, b"/"),
             end: suffixed(key, b"0"),
         },
+        4 => KeyRange::new(&beside, b"\0"),
+        5 => KeyRange::new(b"\0", &beside),
         _ => KeyRange::new(prefix, &suffixed(prefix, b"\xff")),
     }
 }

@@ -20,7 +20,7 @@ const NODE_BYTES: usize = 128;
 const LEASE_BYTES: usize = 136;
 
 pub(in crate::check) const RULES: Rules = Rules {
-    audit: &[live_bytes_match],
+    audit: &[live_bytes_match, only_members_limit_the_data],
     ..Rules::NONE
 };
 
@@ -185,6 +185,17 @@ fn live_bytes_match(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
             "at index {}, n{node_index} counts {found} live bytes; expected {expected}",
             apply.index
         )
+    })
+}
+
+/// The smallest capacity is every member's limit, so replacing a small member must raise that.
+fn only_members_limit_the_data(checks: &mut Checks, apply: &Apply<'_>) -> Verdict {
+    let (node_index, store) = (apply.node_index, apply.replica.store());
+    let is_removed = |id| (store.membership()).is_some_and(|it| !it.configuration().contains(id));
+    let mut removed = checks.ids.iter().filter(|&&id| is_removed(id));
+    let capacity = removed.find_map(|&id| store.capacity_of(id));
+    ensure(capacity.is_none(), "B7", &[node_index], || {
+        format!("n{node_index} is still limited by a removed member: {capacity:?}")
     })
 }
 

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use quorate_core::membership::MembershipChange;
-use quorate_core::replica::Input;
+use quorate_core::replica::{Input, MemoryLimit};
 use quorate_core::store::Changes;
 use quorate_core::{Policy, V2Index};
 
@@ -253,6 +253,15 @@ impl<'a> Cluster<'a> {
         let mut policy = self.0.nodes.replica(node_index).policy().clone();
         change(&mut policy);
         self.0.feed_input(node_index, Input::SetPolicy(policy));
+    }
+
+    /// Makes a member evict all large values, so that only a snapshot can repair one.
+    pub(super) fn keep_values_cold(&mut self, node_index: usize) {
+        self.0.leave_unrestored(node_index);
+        self.change_policy(node_index, |policy| {
+            let memory = policy.memory.get_or_insert(MemoryLimit::new(u64::MAX, 0));
+            memory.cache_bytes_max = Some(0);
+        });
     }
 
     /// Checks that a running member is idle and, if it is one of the `healthy` ones, up to date.

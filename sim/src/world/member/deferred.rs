@@ -94,9 +94,7 @@ impl Backup {
         checks: &mut Checks,
     ) -> Verdict {
         if nodes.is_current_process(self.node_index, self.incarnation) {
-            let (_, reads) =
-                (storages.oracle).on_disk(|| self.snapshot.clone().into_backup().count());
-            storages.check_reads(self.node_index, &reads)?;
+            storages.check_view(self.node_index, &self.snapshot)?;
         }
         checks.check_backup(self.node_index, self.snapshot)
     }

@@ -340,6 +340,7 @@ impl Simulation {
         if self.storages[node_index].files.used() >= used {
             return Ok(());
         }
+        self.storages.check_slow_view(node_index)?;
         let is_sending = self.transfers.is_sending(node_index);
         let marks = &mut self.checks.model.marks;
         marks.add(Mark::ValuesCollected);
@@ -487,6 +488,7 @@ impl Simulation {
                 shared.before_checkpoint(replica.store());
                 self.storages
                     .retain_applied(&self.ctx, &self.nodes, node_index);
+                self.vary_slow_view(node_index);
             }
         }
         if let Output::ReadHistory { slice } = output {

@@ -27,7 +27,7 @@ use quorate_core::replica::ValueRequest;
 use quorate_core::space::{MergePolicy, SpaceLimits};
 use quorate_core::start::{self, Facts, Stage};
 use quorate_core::store::backup::{self, Record};
-use quorate_core::store::{HistoryRequest, SliceId};
+use quorate_core::store::{HistoryRequest, SliceId, Snapshot};
 use quorate_core::wal::WalLimits;
 use quorate_core::{BootstrapRecord, Index, LogId, NodeId, RecoveredState, V2Index, Write};
 use quorate_storage::backup_log::Cursor;
@@ -129,6 +129,8 @@ struct Running {
     value_reads: BTreeMap<(u64, u64), ValueRequest>,
     value_read_count: u64,
     has_lost_values: bool,
+    /// The view of a client that reads so slowly that several checkpoints pass.
+    slow_view: Option<Snapshot>,
 }
 
 pub(super) enum Recovery {
@@ -411,6 +413,7 @@ impl Storages {
             value_reads: BTreeMap::new(),
             value_read_count: 0,
             has_lost_values: false,
+            slow_view: None,
         });
     }
 

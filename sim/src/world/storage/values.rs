@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use quorate_core::replica::{Input, ValueRequest};
 use quorate_core::store::v3::{Notification, WatchUpdate};
 use quorate_core::store::{
-    Changes, RowKind, Store, Unreadable, Value, ValueFiles, ValueRef, ValueSource,
+    Changes, RowKind, Snapshot, Store, Unreadable, Value, ValueFiles, ValueRef, ValueSource,
 };
 use quorate_storage::sync::lock;
 use xxhash_rust::xxh3::xxh3_64;
@@ -30,6 +30,7 @@ use crate::world::Simulation;
 use crate::world::event_loop::agenda::Scheduled;
 
 const VALUE_READ_BIT: u64 = 1 << 43;
+const SLOW_VIEW_STREAM: u64 = 1 << 44;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::world) struct Oracle(Arc<Mutex<OracleState>>);
@@ -162,6 +163,18 @@ impl Storages {
         })
     }
 
+    /// F8, for all values of a running member's view.
+    pub(in crate::world) fn check_view(&self, node_index: usize, view: &Snapshot) -> Verdict {
+        let (_, reads) = self.oracle.on_disk(|| view.clone().into_backup().count());
+        self.check_reads(node_index, &reads)
+    }
+
+    /// F8, for the slow client's view, after a collection has deleted a file.
+    pub(super) fn check_slow_view(&self, node_index: usize) -> Verdict {
+        let view = self[node_index].running().slow_view.as_ref();
+        view.map_or(Ok(()), |view| self.check_view(node_index, view))
+    }
+
     /// F8, for a store that was just loaded. Returns whether a fault has destroyed a value of it.
     pub(super) fn lacks_values(&self, node_index: usize, store: &Store) -> Result<bool, Violation> {
         let (_, reads) = self.oracle.on_disk(|| store.verify_values());
@@ -188,6 +201,17 @@ impl Simulation {
             .schedule(delay, Scheduled::ValueRead(node_index, key));
     }
 
+    /// Sometimes opens or closes the slow client's view, as a checkpoint begins.
+    pub(super) fn vary_slow_view(&mut self, node_index: usize) {
+        let stream = SLOW_VIEW_STREAM | node_index as u64;
+        let mut draw = self.ctx.draw(Purpose::Checkpoint, stream, self.ctx.now.0);
+        let store = self.nodes.replica(node_index).store();
+        let view = &mut self.storages[node_index].running_mut().slow_view;
+        if self.ctx.is_fault_phase() && draw.one_in(8) {
+            *view = (view.is_none() && store.has_cold_values()).then(|| store.snapshot());
+        }
+    }
+
     /// Reads the cold values of a v3 watch's events. The server would end the stream at an
     /// unreadable one, but here it goes on.
     pub(in crate::world) fn load_events(
@@ -204,6 +228,11 @@ impl Simulation {
             batch.load(u64::MAX).expect("the oracle has every value");
         }
         Ok(())
+    }
+
+    /// Leaves it to a snapshot to repair the values that this node loses from now on.
+    pub(in crate::world) const fn leave_unrestored(&mut self, node_index: usize) {
+        self.storages.victim = Some(node_index);
     }
 
     /// Restarts a node that may have lost values, unless a snapshot is to repair it. The operator
@@ -232,8 +261,11 @@ impl Simulation {
 
     /// Completes the reads of a node at once, because its faults have ended.
     pub(in crate::world) fn hasten_value_reads(&mut self, node_index: usize) {
-        let running = self.storages[node_index].running.iter();
-        for &key in running.flat_map(|it| it.value_reads.keys()) {
+        let Some(running) = &mut self.storages[node_index].running else {
+            return;
+        };
+        running.slow_view = None;
+        for &key in running.value_reads.keys() {
             self.ctx.schedule_now(Scheduled::ValueRead(node_index, key));
         }
     }
