@@ -151,7 +151,8 @@ impl SnapshotIo<'_> {
         let to_index = self.nodes.index_of(to).expect("members send to members");
         let mut draw = self.ctx.draw(Purpose::Snapshot, number, OPEN_DRAW);
         let site = (Place::Snapshot(number), 1);
-        let fails = self.ctx.injects(Fault::READ_ERROR, 25, site, &mut draw);
+        let fails = self.ctx.injects(Fault::READ_ERROR, 25, site, &mut draw)
+            || (self.heal.as_mut()).is_some_and(|it| it.take_snapshot_failure());
         let Some(source) = source
             .ok()
             .filter(|_| !fails && self.nodes.is_running(to_index))

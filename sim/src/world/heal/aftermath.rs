@@ -3,7 +3,7 @@
 //!
 //! * **V15.** Each of these finishes, and a member that needs a snapshot catches up even if the
 //!   leader cannot read its own. A member that has lost its newest history soon has a checkpoint
-//!   without that history. One that has lost a cold value is repaired, also if it leads.
+//!   without that history.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -49,9 +49,6 @@ enum Action {
     Checkpoint,
     /// Flips a bit in the victim's copy of the value of this number.
     Corrupt(u8),
-    Evict,
-    /// Reads the victim's cold values, until it can.
-    AwaitRepair,
     Fail(FileKind, file_system::Operation),
     Endure,
     EndFailures,
@@ -92,16 +89,7 @@ impl Aftermath {
         }
         actions.extend([Write(1), Write(2), Write(3), Write(4), Checkpoint]);
         let corrupt = Corrupt(*draw.pick(&[1, 2, 3]));
-        let loses_cold_value = has_spare_voter && !needs_snapshot && draw.percent(70);
         match draw.below(6) {
-            // After the restart, the open slice no longer has the value in memory.
-            _ if loses_cold_value => actions.extend([
-                Restart,
-                Action::Evict,
-                Action::Lead,
-                Corrupt(4),
-                Action::AwaitRepair,
-            ]),
             0 => actions.push(corrupt),
             1 => {
                 let kind = *draw.pick(&[FileKind::Log, FileKind::Tables, FileKind::Values]);
@@ -276,13 +264,6 @@ impl Aftermath {
                     cluster.step_replica(victim, Input::CheckpointNow)?;
                     return Ok(false);
                 }
-            }
-            Action::Evict => cluster.keep_values_cold(victim),
-            Action::AwaitRepair => {
-                let (storages, store) = (&cluster.storages, cluster.nodes.replica(victim).store());
-                let (_, reads) = storages.oracle.on_disk(|| store.verify_values());
-                storages.check_reads(victim, &reads)?;
-                return Ok(!reads.has_failed() && !storages[victim].has_lost_values());
             }
             Action::Fail(kind, operation) => {
                 let failure = Failure {

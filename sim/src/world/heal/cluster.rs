@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use quorate_core::membership::MembershipChange;
-use quorate_core::replica::{Input, MemoryLimit};
+use quorate_core::replica::Input;
 use quorate_core::store::Changes;
 use quorate_core::{Policy, V2Index};
 
@@ -139,6 +139,16 @@ impl<'a> Cluster<'a> {
         (self.0.storages).corrupt_value(&mut self.0.ctx, node_index, value)
     }
 
+    /// Corrupts a value, which only a snapshot may then repair.
+    pub(super) fn lose_value(&mut self, node_index: usize, value: &[u8]) -> Verdict {
+        self.0.storages.victim = Some(node_index);
+        self.corrupt_value(node_index, value)
+    }
+
+    pub(super) fn open_slow_view(&mut self, node_index: usize) {
+        self.0.open_slow_view(node_index);
+    }
+
     pub(super) fn request_poll(&mut self, node_index: usize) -> Verdict {
         self.0.request_poll(node_index)
     }
@@ -253,15 +263,6 @@ impl<'a> Cluster<'a> {
         let mut policy = self.0.nodes.replica(node_index).policy().clone();
         change(&mut policy);
         self.0.feed_input(node_index, Input::SetPolicy(policy));
-    }
-
-    /// Makes a member evict all large values, so that only a snapshot can repair one.
-    pub(super) fn keep_values_cold(&mut self, node_index: usize) {
-        self.0.leave_unrestored(node_index);
-        self.change_policy(node_index, |policy| {
-            let memory = policy.memory.get_or_insert(MemoryLimit::new(u64::MAX, 0));
-            memory.cache_bytes_max = Some(0);
-        });
     }
 
     /// Checks that a running member is idle and, if it is one of the `healthy` ones, up to date.

@@ -7,6 +7,7 @@ mod aftermath;
 mod begin;
 mod checkpoints;
 mod cluster;
+mod cold_values;
 mod divergent_leader;
 mod doubtful_log;
 mod failover;

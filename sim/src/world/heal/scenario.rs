@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::aftermath::Aftermath;
+use super::cold_values::ColdValues;
 use super::doubtful_log::DoubtfulLog;
 use super::failover::Failover;
 use super::lost_files::LostFiles;
@@ -18,6 +19,7 @@ use crate::env::clock::Time;
 #[derive(Clone, Debug)]
 pub(super) enum Scenario {
     Aftermath(Aftermath),
+    ColdValues(ColdValues),
     DoubtfulLog(DoubtfulLog),
     Failover(Failover),
     LostFiles(LostFiles),
@@ -54,6 +56,7 @@ impl Scenario {
             Self::Outage(outage) => outage.disk_stalled_until(node_index),
             Self::StepAside(scenario) => scenario.disk_stalled_until(node_index),
             Self::Aftermath(_)
+            | Self::ColdValues(_)
             | Self::DoubtfulLog(_)
             | Self::Failover(_)
             | Self::LostFiles(_)
@@ -71,6 +74,7 @@ impl Heal {
             Some(Scenario::StepAside(scenario)) => scenario.on_success(client),
             Some(
                 Scenario::Aftermath(_)
+                | Scenario::ColdValues(_)
                 | Scenario::DoubtfulLog(_)
                 | Scenario::LostFiles(_)
                 | Scenario::Rejoin(_)
@@ -91,6 +95,14 @@ impl Heal {
         self.rejoin()?.take_duration()
     }
 
+    /// Whether the scenario makes the snapshot transfer that begins now fail.
+    pub(crate) fn take_snapshot_failure(&mut self) -> bool {
+        let Some(Scenario::ColdValues(scenario)) = &mut self.scenario else {
+            return false;
+        };
+        std::mem::take(&mut scenario.fails_transfer)
+    }
+
     /// Whether value files are hardly collected unless a checkpoint waits for that.
     pub(in crate::world) fn starves_collections(&self) -> bool {
         matches!(&self.scenario, Some(Scenario::Rejoin(rejoin)) if rejoin.starves_collections)
@@ -108,6 +120,7 @@ impl Heal {
         self.begin_planned(cluster, || match draw.below(100) {
             0..25 => Failover::plan(cluster).map(Scenario::Failover),
             25..35 => DoubtfulLog::plan(cluster, &mut draw).map(Scenario::DoubtfulLog),
+            35..65 => ColdValues::plan(cluster, &mut draw).map(Scenario::ColdValues),
             _ => None,
         })
     }
@@ -135,6 +148,10 @@ impl Heal {
     pub(in crate::world) fn continue_scenario(&mut self, cluster: &mut Cluster<'_>) -> Verdict {
         match self.scenario.as_mut().expect("the stage has a scenario") {
             Scenario::Aftermath(aftermath) => aftermath.step(cluster),
+            Scenario::ColdValues(scenario) => match scenario.step(cluster)? {
+                true => self.begin_last_scenario(cluster),
+                false => Ok(()),
+            },
             Scenario::DoubtfulLog(scenario) => match scenario.step(cluster)? {
                 true => self.begin_last_scenario(cluster),
                 false => Ok(()),

@@ -71,7 +71,7 @@ pub(super) struct Storages {
     pub(super) unrepaired: Option<usize>,
     /// The one node that is left to repair lost values with a snapshot. If all had lost some, none
     /// could send one, so the operator restores the files of the others.
-    victim: Option<usize>,
+    pub(super) victim: Option<usize>,
     pub(super) oracle: values::Oracle,
     bootstrap: BootstrapRecord,
     limits: WalLimits,

@@ -50,6 +50,11 @@ impl Storage {
         self.running().metrics.files.repairs.get()
     }
 
+    /// Whether a defragmentation has ended since the member started.
+    pub(in crate::world) fn has_defragmented(&self) -> bool {
+        self.running().shared.defragmented.load().0 > 0
+    }
+
     pub(in crate::world) fn is_repairing(&self) -> bool {
         self.running().shared.corruption().is_some()
     }

@@ -169,8 +169,8 @@ impl Storages {
         self.check_reads(node_index, &reads)
     }
 
-    /// F8, for the slow client's view, after a collection has deleted a file.
-    pub(super) fn check_slow_view(&self, node_index: usize) -> Verdict {
+    /// F8, for the slow client's view.
+    pub(in crate::world) fn check_slow_view(&self, node_index: usize) -> Verdict {
         let view = self[node_index].running().slow_view.as_ref();
         view.map_or(Ok(()), |view| self.check_view(node_index, view))
     }
@@ -205,11 +205,16 @@ impl Simulation {
     pub(super) fn vary_slow_view(&mut self, node_index: usize) {
         let stream = SLOW_VIEW_STREAM | node_index as u64;
         let mut draw = self.ctx.draw(Purpose::Checkpoint, stream, self.ctx.now.0);
-        let store = self.nodes.replica(node_index).store();
         let view = &mut self.storages[node_index].running_mut().slow_view;
-        if self.ctx.is_fault_phase() && draw.one_in(8) {
-            *view = (view.is_none() && store.has_cold_values()).then(|| store.snapshot());
+        if self.ctx.is_fault_phase() && draw.one_in(8) && view.take().is_none() {
+            self.open_slow_view(node_index);
         }
+    }
+
+    pub(in crate::world) fn open_slow_view(&mut self, node_index: usize) {
+        let store = self.nodes.replica(node_index).store();
+        let view = (store.has_cold_values() && !store.is_mid_entry()).then(|| store.snapshot());
+        self.storages[node_index].running_mut().slow_view = view;
     }
 
     /// Reads the cold values of a v3 watch's events. The server would end the stream at an
@@ -228,11 +233,6 @@ impl Simulation {
             batch.load(u64::MAX).expect("the oracle has every value");
         }
         Ok(())
-    }
-
-    /// Leaves it to a snapshot to repair the values that this node loses from now on.
-    pub(in crate::world) const fn leave_unrestored(&mut self, node_index: usize) {
-        self.storages.victim = Some(node_index);
     }
 
     /// Restarts a node that may have lost values, unless a snapshot is to repair it. The operator
