@@ -317,7 +317,7 @@ pub enum Input {
         peer: NodeId,
     },
     /// The checkpoint in flight has advanced. If it is slow, writes slow down so that they need
-    /// not stop. Report at least every few seconds, or never.
+    /// not stop. Report once at the start, and then every few seconds of a checkpoint; or never.
     #[cfg_attr(feature = "arbitrary", arbitrary(skip))]
     CheckpointProgress {
         /// The work that is done, in any unit that is roughly proportional to time.

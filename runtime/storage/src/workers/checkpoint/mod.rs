@@ -123,6 +123,7 @@ impl Checkpointer {
             deferred: None,
         };
         checkpointer.publish_table_metrics();
+        progress::announce(shared);
         checkpointer
     }
 

@@ -67,6 +67,12 @@ impl<'a> Progress<'a> {
     }
 }
 
+/// Tells the replica that there will be reports. Until the first one, it would stop writes instead
+/// of pacing them, and the first checkpoint may be that of a large delete.
+pub(super) fn announce(shared: &Shared) {
+    shared.notify(Input::CheckpointProgress { done: 0, total: 0 });
+}
+
 /// All events that a checkpoint writes.
 pub(super) fn events(changes: &Changes) -> impl Iterator<Item = &Record> {
     let closed = changes.closed.iter().flat_map(|it| it.events.iter());

@@ -117,6 +117,15 @@ fn new_worker(layout: Layout, links: Links) -> Checkpointer {
     Checkpointer::new(tables, directory, &store, &shared, &incoming, policies)
 }
 
+#[test]
+fn the_replica_learns_before_the_first_checkpoint_that_there_will_be_reports() {
+    let first = Member::new().reports.try_recv().expect("a report");
+    assert!(matches!(
+        first,
+        Report::Input(Input::CheckpointProgress { done: 0, .. })
+    ));
+}
+
 /// A writer leaves such a file if it can neither rename nor remove it.
 #[test]
 fn a_purge_removes_an_unfinished_value_file() {
