@@ -10,6 +10,8 @@ use alloc::vec::Vec;
 use core::fmt;
 use core::num::NonZeroUsize;
 
+use postcard::experimental::serialized_size;
+
 use super::event::{Audience, Event, EventRef, EventStart, credits};
 use super::stored::{Stored, ValueRef};
 use super::tag::{Effect, RevisionTag};
@@ -33,7 +35,8 @@ pub struct Record(Form);
 #[derive(Clone)]
 enum Form {
     Decoded(Arc<Event<Stored>>),
-    /// The canonical encoding. A cold previous value is empty there, and its reference follows.
+    /// The canonical encoding. A cold previous value is empty there, and its reference follows. The
+    /// last byte is the length of that reference, so that it is found without decoding the event.
     Encoded(Arc<[u8]>),
 }
 
@@ -52,9 +55,11 @@ impl From<Event<Stored>> for Record {
             Some(_) => bytes.push(0),
             None => value.encode_resident(bytes),
         });
+        let event_bytes = bytes.len();
         if let Some(reference) = event.previous_value().and_then(Stored::cold) {
             encoding::put(&mut bytes, &reference);
         }
+        bytes.push(u8::try_from(bytes.len() - event_bytes).expect("a reference is short"));
         Self(Form::Encoded(bytes.into()))
     }
 }
@@ -73,8 +78,9 @@ impl Record {
         match &self.0 {
             Form::Decoded(event) => Cow::Borrowed(event),
             Form::Encoded(bytes) => {
-                let (event, rest) = encoding::take_prefix::<Event>(bytes).expect(VALID);
-                let cold = decode_reference(rest).map(|it| Stored::filed(it, None));
+                let (event, cold) = parts(bytes);
+                let event: Event = encoding::take(event).expect(VALID);
+                let cold = cold.map(|it| Stored::filed(it, None));
                 Cow::Owned(event.into_stored([None, cold]))
             }
         }
@@ -111,7 +117,7 @@ impl Record {
     pub fn cold_values(&self) -> [Option<ValueRef>; 2] {
         match &self.0 {
             Form::Decoded(event) => event.values().map(|value| value?.cold()),
-            Form::Encoded(bytes) => [None, decode_whole(bytes).1],
+            Form::Encoded(bytes) => [None, parts(bytes).1],
         }
     }
 
@@ -120,7 +126,7 @@ impl Record {
     pub fn previous_reference(&self) -> Option<ValueRef> {
         match &self.0 {
             Form::Decoded(event) => event.previous_value()?.reference(),
-            Form::Encoded(bytes) => decode_whole(bytes).1,
+            Form::Encoded(bytes) => parts(bytes).1,
         }
     }
 
@@ -139,9 +145,22 @@ impl Record {
     #[must_use]
     pub fn split(&self) -> SplitRow {
         match &self.0 {
-            Form::Encoded(bytes) if decode_whole(bytes).1.is_none() => bytes.to_vec().into(),
+            Form::Encoded(bytes) if parts(bytes).1.is_none() => parts(bytes).0.to_vec().into(),
             Form::Encoded(_) | Form::Decoded(_) => self.event().split(),
         }
+    }
+
+    /// The length of its canonical encoding.
+    #[must_use]
+    pub fn joined_bytes(&self) -> usize {
+        let Form::Encoded(bytes) = &self.0 else {
+            return self.split().joined_bytes();
+        };
+        let (event, cold) = parts(bytes);
+        // A cold value and its length replace the one byte of an empty value.
+        let added =
+            |it: ValueRef| serialized_size(&it.length).expect(VALID) + it.length as usize - 1;
+        event.len() + cold.map_or(0, added)
     }
 
     /// See [`Event::id`].
@@ -194,7 +213,8 @@ impl Record {
         match &self.0 {
             Form::Decoded(event) => event.payload_bytes(),
             Form::Encoded(bytes) => {
-                let (event, cold) = decode_whole(bytes);
+                let (event, cold) = parts(bytes);
+                let event: EventRef<'_> = postcard::from_bytes(event).expect(VALID);
                 let previous = event.previous.and_then(|node| node.value);
                 let cold_bytes = cold.map_or(0, |it| it.length as usize);
                 event.start.path.len() + previous.map_or(0, <[u8]>::len) + cold_bytes
@@ -202,9 +222,12 @@ impl Record {
         }
     }
 
-    /// The part of [`payload_bytes`](Self::payload_bytes) that is in memory.
+    /// About the part of [`payload_bytes`](Self::payload_bytes) that is in memory.
     #[must_use]
     pub fn resident_bytes(&self) -> usize {
+        if let Form::Encoded(bytes) = &self.0 {
+            return bytes.len();
+        }
         let cold = self.cold_values().into_iter().flatten();
         self.payload_bytes() - cold.map(|it| it.length as usize).sum::<usize>()
     }
@@ -241,13 +264,14 @@ fn decode_start(bytes: &[u8]) -> EventStart<'_> {
     postcard::from_bytes(bytes).expect(VALID)
 }
 
-fn decode_whole(bytes: &[u8]) -> (EventRef<'_>, Option<ValueRef>) {
-    let (event, rest) = postcard::take_from_bytes(bytes).expect(VALID);
-    (event, decode_reference(rest))
-}
-
-fn decode_reference(rest: &[u8]) -> Option<ValueRef> {
-    (!rest.is_empty()).then(|| encoding::take(rest).expect(VALID))
+/// The event's encoding and the reference in a [`Form::Encoded`].
+fn parts(bytes: &[u8]) -> (&[u8], Option<ValueRef>) {
+    let (&length, bytes) = bytes.split_last().expect(VALID);
+    let (event, reference) = bytes.split_at(bytes.len() - usize::from(length));
+    (
+        event,
+        (length > 0).then(|| encoding::take(reference).expect(VALID)),
+    )
 }
 
 impl fmt::Debug for Record {

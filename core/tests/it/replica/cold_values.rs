@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::{Impairment, Input, MemoryLimit, ReplyBody};
-use quorate_core::store::v3::{Error, KeyRange, Op, Range, Request};
+use quorate_core::store::v3::{Delete, Error, KeyRange, Op, Range, Request};
 use quorate_core::store::{Consistency, HistoryLost, Refusal};
 use quorate_core::{Config, NodeId, RequestError};
 use quorate_core_testing::{Checkpoint, Files};
@@ -129,6 +129,22 @@ fn a_range_beyond_half_the_client_budget_is_refused_without_waiting_for_its_memo
         assert_eq!(outcome.loaded_result_bytes(), loaded_values * VALUE_BYTES);
         assert_eq!(outcome.evaluate(|_| Err(HistoryLost)).0.err(), error);
     }
+}
+
+#[test]
+fn the_record_of_a_deleted_cold_key_has_the_size_of_its_whole_encoding() {
+    let (mut member, _files) = cold_member(0);
+    member.call(Request::Kv(Op::Delete(Delete {
+        keys: KeyRange::new(b"/0", b""),
+        prev_kv: false,
+    })));
+    member.settle();
+    let records = member.store().clone().take_changes().history;
+    let record = records.last().unwrap();
+    assert!(record.shared().is_none() && record.previous_reference().is_some());
+    let encoded = record.split().join(member.store().source()).unwrap();
+    assert_eq!(record.joined_bytes(), encoded.len());
+    assert!(record.resident_bytes() < VALUE_BYTES / 10);
 }
 
 #[test]

@@ -217,7 +217,7 @@ fn packed_header(closed: &ClosedSlice, value_bytes_min: usize) -> Option<Vec<u8>
     let mut candidates = closed.events.iter().filter(may_be_large).map(Record::event);
     candidates.find(|it| it.values().into_iter().flatten().any(is_large))?;
     let header = PackedHeader {
-        file_bytes: slice::file_bytes(closed.events.iter().map(|it| it.split().joined_bytes())),
+        file_bytes: slice::file_bytes(closed.events.iter().map(Record::joined_bytes)),
         info: (*closed.info).clone(),
     };
     Some(header.encode())
