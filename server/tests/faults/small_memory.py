@@ -64,20 +64,29 @@ def count_keys(member):
     return int(member.call("kv/range", count_only=True, **ALL).get("count", 0))
 
 
+def await_removal(member):
+    def is_recorded():
+        # The hash is 0 until history has all the events.
+        return "\nquorate_state_hash 0\n" not in member.send("GET", "/metrics").text
+
+    member.until("the removal", lambda: count_keys(member) == 0 and is_recorded())
+
+
 def check_removal(cluster, path, request):
-    """Removes all keys, and then has a restart replay that."""
-    member = cluster.leader()
+    """Removes all keys, and then has a restart replay that and save it."""
     # A timeout does not keep the request from being applied.
-    member.send("POST", f"/v3/{path}", request)
-    for _ in range(2):
-        for member in cluster.members:
-            member.until("the removal", lambda member=member: count_keys(member) == 0)
-        # Recording it in history continues afterwards.
-        time.sleep(5)
-        check_peaks(cluster)
-        cluster.stop()
-        for member in cluster.members:
-            member.start()
+    cluster.leader().send("POST", f"/v3/{path}", request)
+    for member in cluster.members:
+        await_removal(member)
+    check_peaks(cluster)
+    cluster.stop()
+    for member in cluster.members:
+        member.start()
+    for member in cluster.members:
+        await_removal(member)
+        # This waits for a checkpoint.
+        member.call("maintenance/defragment")
+    check_peaks(cluster)
 
 
 def a_delete_of_small_keys_fits(server):
