@@ -65,6 +65,8 @@ pub(super) struct Expiry {
     tick_min: Duration,
     /// The tick that follows the last entry applied since this member started.
     tick: Duration,
+    /// The [assured time](Self::assured_time) after the last applied entry of a current term.
+    stops_at: ClusterTime,
     /// The most nodes that one entry expires. An entry that expires this many is a *full batch*.
     limit_max: u32,
     /// The last proposed entry. It is in flight while it is in the log and not yet applied.
@@ -96,6 +98,7 @@ impl Expiry {
             interval: config.expiry_interval,
             tick_min: tick_min(config),
             tick: tick_min(config),
+            stops_at: ClusterTime::ZERO,
             limit_max: config.expiry_batch_max,
             proposed: None,
             not_before: now,
@@ -122,7 +125,10 @@ impl Expiry {
             // The outage ends only with the first entry of the new leader.
             return self.outages.on_replayed(now, has_ttls(store));
         }
-        let clock = raft.cluster_time(now);
+        // If this ends an outage, its grace period starts where cluster time has stopped (T11). A
+        // follower's estimate is earlier while it receives the entries from the outage's start.
+        let clock = raft.cluster_time(now).max(self.stops_at);
+        self.stops_at = self.assured_time(store);
         let tick = has_ttls(store).then_some(self.tick);
         self.outages.on_applied(now, clock, tick);
     }
