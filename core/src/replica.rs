@@ -786,7 +786,15 @@ impl Replica {
 
     fn header(&mut self, now: Instant) -> Header {
         // The estimate can go back when an entry was delayed longer than its predecessor.
-        let estimate = self.raft.cluster_time(now).max(self.store.clock());
+        let mut estimate = self.raft.cluster_time(now).max(self.store.clock());
+        // A follower that may lack entries does not count through a long tick, since one of them
+        // may have stopped cluster time. A snapshot would not show which, or how long ago (T8).
+        let is_in_log = |committed| committed <= self.raft.last().index;
+        let is_current =
+            self.raft.is_leader() || self.raft.leader_committed().is_some_and(is_in_log);
+        if !is_current && has_ttls(&self.store) {
+            estimate = estimate.min(self.expiry.assured_time(&self.store));
+        }
         self.reported_time = self.reported_time.max(estimate);
         Header {
             member: self.raft.id(),

@@ -233,6 +233,19 @@ fn a_short_ttl_in_a_long_tick_expires_on_time() {
 }
 
 #[test]
+fn a_member_without_a_leader_does_not_count_through_a_long_tick() {
+    let mut cluster = in_long_tick();
+    let [leader, first, second] = cluster.leader_first();
+    let shown = cluster.read(first).unwrap().header.now;
+    cluster.stop(leader);
+    cluster.stop(second);
+    cluster.run_for(seconds(30));
+    let read = cluster.submit(first, |it| it.read_local("/other", V2Index::ZERO));
+    let counted = cluster.reply(read).unwrap().header.now.since(shown);
+    assert!(counted < seconds(3), "{counted:?}");
+}
+
+#[test]
 fn an_outage_consumes_one_and_a_half_long_ticks() {
     let mut cluster = in_long_tick();
     let [leader, first, second] = cluster.leader_first();
