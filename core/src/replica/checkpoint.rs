@@ -204,7 +204,9 @@ impl Schedule {
         let expected = self.speed.zip(self.in_flight.as_ref());
         let expected = expected.map_or(Duration::ZERO, |(speed, it)| speed.time_for(it.bytes));
         let estimate = progress.estimate(now, timeout, self.last_tail, expected)?;
-        self.is_saturated = estimate.is_slow && estimate.reaches(self.bytes, self.bytes_max());
+        // Waiting for a removal to be recorded says nothing about the disk.
+        let is_writing_slowly = estimate.is_slow && self.in_flight.is_some();
+        self.is_saturated = is_writing_slowly && estimate.reaches(self.bytes, self.bytes_max());
         let (backlog, backlog_max) = (self.backlog(), paced_limit(limit));
         // Once writes have been paced, the load is known to last while checkpoints stay large. A
         // pause in the pacing would admit a burst, which later writes and followers must make up.
