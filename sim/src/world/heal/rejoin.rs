@@ -23,6 +23,10 @@ use crate::rng::Draw;
 const KEYS: u64 = 64;
 const VALUE_BYTES_MAX: u64 = 4_000;
 
+/// The leader keeps as much log as the store is large, which must be enough for one write of each
+/// key and the ticks between them. So the first values are larger by this much.
+const ENTRY_OVERHEAD_BYTES: u64 = 128;
+
 /// The scenario needs a short history, so that live data takes most of the disk, and a short log,
 /// so that the member needs a snapshot.
 const HISTORY_BYTES_MAX: u64 = 100_000;
@@ -163,12 +167,12 @@ impl Rejoin {
     fn next_write(&mut self) -> Invocation {
         let number = self.writes;
         self.writes += 1;
-        let key = if self.has_returned() {
-            number % self.busy_keys
+        let (key, bytes) = if self.has_returned() {
+            (number % self.busy_keys, self.value_bytes)
         } else {
-            number
+            (number, self.value_bytes + ENTRY_OVERHEAD_BYTES)
         };
-        let width = usize::try_from(self.value_bytes).expect("a small value");
+        let width = usize::try_from(bytes).expect("a small value");
         let value = Value::from(format!("{number:>width$}").as_str());
         write(make::set(make::path(&format!("/_load{key}")), value))
     }

@@ -399,7 +399,10 @@ impl Simulation {
                     return self.auditor().maybe_audit(node_index, 100);
                 }
             }
-            Input::DiskFull(is_full) => node.running_mut().disk_full = *is_full,
+            Input::DiskFull(is_full) => {
+                node.running_mut().disk_full = *is_full;
+                self.storages[node_index].running_mut().was_full |= *is_full;
+            }
             Input::HistoryEvicted { through } => {
                 return self.auditor().check_eviction(node_index, *through);
             }

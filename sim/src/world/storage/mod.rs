@@ -124,6 +124,8 @@ struct Running {
     has_refused_snapshot: bool,
     purge: Option<audit::PurgeStart>,
     has_purged: bool,
+    /// Whether a write to the log has failed for lack of space.
+    was_full: bool,
     history_requests: BTreeMap<SliceId, HistoryRequest>,
     /// The requests in flight, by incarnation and number.
     value_reads: BTreeMap<(u64, u64), ValueRequest>,
@@ -409,6 +411,7 @@ impl Storages {
             has_refused_snapshot: false,
             purge: None,
             has_purged: false,
+            was_full: false,
             history_requests: BTreeMap::new(),
             value_reads: BTreeMap::new(),
             value_read_count: 0,

@@ -47,7 +47,7 @@ impl Storage {
 
     /// Whether the volume may have been small or full at any time.
     pub(super) fn has_lacked_space(&self) -> bool {
-        self.evictable_through > V2Index::ZERO || !self.files.is_ample()
+        self.evictable_through > V2Index::ZERO || !self.files.is_ample() || self.running().was_full
     }
 
     pub(super) fn excuse_eviction(&mut self, index: V2Index) {
