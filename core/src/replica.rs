@@ -793,7 +793,8 @@ impl Replica {
         let is_current =
             self.raft.is_leader() || self.raft.leader_committed().is_some_and(is_in_log);
         if !is_current && has_ttls(&self.store) {
-            estimate = estimate.min(self.expiry.assured_time(&self.store));
+            let assured = self.expiry.assured_time(&self.store);
+            estimate = estimate.min(assured.max(self.raft.last_stamp()));
         }
         self.reported_time = self.reported_time.max(estimate);
         Header {

@@ -37,6 +37,11 @@ impl Raft {
         limit.map_or(estimate, |limit| estimate.min(limit))
     }
 
+    /// The stamp of the last log entry.
+    pub(crate) fn last_stamp(&self) -> ClusterTime {
+        self.log.last_stamp()
+    }
+
     /// The local time at which [`cluster_time`](Self::cluster_time) reaches `time`, unless an entry
     /// arrives or cluster time stops first.
     #[must_use]
