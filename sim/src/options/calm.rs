@@ -88,6 +88,10 @@ impl Options {
             false => *draw.pick(&[(8, 2), (8, 100), (14, 300), (48, 2), (48, 1_000)]),
         };
         (self.clients, self.think) = (clients, Duration::from_millis(millis));
+        if self.think == NO_PAUSE {
+            // A follower would soon need a snapshot, which ends its reads of cold values.
+            self.config.log_bytes_max = production.log_bytes_max;
+        }
         self.operations = draw.between(600, 2_000);
         self.client_timeout = WAIT_MAX;
         self.use_only_faults(&[(Fault::ANY_NODE, 100)]);

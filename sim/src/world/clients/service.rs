@@ -8,6 +8,7 @@ use quorate_core::store::{Content, Operation};
 use crate::check::Verdict;
 use crate::check::consistency::linearizability::Invocation;
 use crate::check::progress::service::{Position, Service};
+use crate::faults::kind::Fault;
 use crate::world::Simulation;
 
 impl Simulation {
@@ -32,7 +33,9 @@ impl Simulation {
 
     pub(super) fn judge_put(&mut self, client: usize, invocation: &Invocation) -> Verdict {
         let now = self.ctx.now;
-        if let (Some(service), Invocation::Write(command)) = (self.service(), invocation)
+        // Only pacing lets small puts pass. Otherwise all wait alike, as behind a slow apply loop.
+        if self.ctx.options.enables(Fault::SLOW_CHECKPOINT)
+            && let (Some(service), Invocation::Write(command)) = (self.service(), invocation)
             && let Operation::Put(put) = &command.operation
             && let Content::Value(value) = &put.content
         {

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use quorate_core::space::SpaceLimits;
-use quorate_core::store::Value;
+use quorate_core::store::{Path, Store, Value};
 
 use super::Cluster;
 use super::holder::write;
@@ -22,10 +22,6 @@ use crate::rng::Draw;
 
 const KEYS: u64 = 64;
 const VALUE_BYTES_MAX: u64 = 4_000;
-
-/// The leader keeps as much log as the store is large, which must be enough for one write of each
-/// key and the ticks between them. So the first values are larger by this much.
-const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
 /// The scenario needs a short history, so that live data takes most of the disk, and a short log,
 /// so that the member needs a snapshot.
@@ -137,6 +133,9 @@ impl Rejoin {
                 return Ok(());
             }
             cluster.network_mut().block(member, Direction::Both);
+        } else if !self.has_returned() && !has_key(process.replica.store(), self.writes - 1) {
+            // That write was refused. The leader keeps only as much log as its store is large.
+            self.writes -= 1;
         } else if self.writes == KEYS {
             self.reconnect(cluster);
         }
@@ -167,13 +166,21 @@ impl Rejoin {
     fn next_write(&mut self) -> Invocation {
         let number = self.writes;
         self.writes += 1;
-        let (key, bytes) = if self.has_returned() {
-            (number % self.busy_keys, self.value_bytes)
+        let key = if self.has_returned() {
+            number % self.busy_keys
         } else {
-            (number, self.value_bytes + ENTRY_OVERHEAD_BYTES)
+            number
         };
-        let width = usize::try_from(bytes).expect("a small value");
+        let width = usize::try_from(self.value_bytes).expect("a small value");
         let value = Value::from(format!("{number:>width$}").as_str());
-        write(make::set(make::path(&format!("/_load{key}")), value))
+        write(make::set(path_of(key), value))
     }
+}
+
+fn path_of(key: u64) -> Path {
+    make::path(&format!("/_load{key}"))
+}
+
+fn has_key(store: &Store, key: u64) -> bool {
+    store.snapshot().stored_key(path_of(key).as_key()).is_some()
 }
