@@ -34,7 +34,8 @@ const SNAPSHOT_LOG_SHARES_MIN: usize = 8;
 const CATCH_UP_RATE_SHARES_MIN: usize = 4;
 
 /// Deleted data needs no second copy, so the backlog's limit grows by this fraction of it while the
-/// delete is saved. Paced writes can reach twice the limit, and tiny ones take four times their size.
+/// delete is saved. Paced writes can reach twice the limit, and tiny ones take four times their
+/// size in memory.
 const DELETED_DIVISOR: u64 = 8;
 
 /// A watch that reads slowly keeps its slice loaded, and must not hold up all others.
