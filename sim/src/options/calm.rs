@@ -122,6 +122,9 @@ impl Options {
         if self.think == NO_PAUSE {
             // A member that returns to a saturated disk cannot catch up, and rightly steps aside.
             self.set_intensity(Fault::SHUTDOWN, 0);
+        } else if self.intensities.is_enabled(Fault::SHUTDOWN) {
+            // With a tiny log it would need a snapshot, which waits for the leader's checkpoint.
+            self.config.log_bytes_max = production.log_bytes_max;
         }
     }
 }
