@@ -3,15 +3,62 @@
 
 use std::ffi::OsString;
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 use quorate_util::values;
 
+/// The command that a line has named so far, with the flags that it takes.
+///
+/// Building the tree would copy the global flags to every command, which takes longer than most
+/// commands run. So this looks for them in the ancestors, and knows the help that clap would add.
+struct Scope<'a> {
+    command: &'a Command,
+    ancestors: Vec<&'a Command>,
+    help: Arg,
+}
+
+impl<'a> Scope<'a> {
+    fn new(root: &'a Command) -> Self {
+        let help = Arg::new("help").short('h').long("help");
+        Self {
+            command: root,
+            ancestors: Vec::new(),
+            help: help.action(ArgAction::Help),
+        }
+    }
+
+    fn enter(&mut self, subcommand: &'a Command) {
+        self.ancestors
+            .push(std::mem::replace(&mut self.command, subcommand));
+    }
+
+    fn find_flag(&self, word: &str) -> Option<(&Arg, &str)> {
+        let name = word.strip_prefix("--").or_else(|| word.strip_prefix('-'))?;
+        let own = || self.command.get_arguments();
+        let inherited = self
+            .ancestors
+            .iter()
+            .rev()
+            .flat_map(|it| it.get_arguments());
+        let global = inherited
+            .filter(|flag| flag.is_global_set() && own().all(|it| it.get_id() != flag.get_id()));
+        let flag = own().chain(global).chain([&self.help]).find(|flag| {
+            let aliases = flag.get_all_short_aliases().unwrap_or_default();
+            let mut shorts = aliases.into_iter().chain(flag.get_short());
+            flag.get_long() == Some(name)
+                || shorts.any(|short| name.chars().eq([short]))
+                || flag
+                    .get_all_aliases()
+                    .is_some_and(|all| all.contains(&name))
+        })?;
+        Some((flag, flag.get_long()?))
+    }
+}
+
 pub(crate) fn normalize(
-    mut root: Command,
+    root: &Command,
     mut arguments: impl Iterator<Item = OsString>,
 ) -> Vec<OsString> {
-    root.build();
-    let mut command = &root;
+    let mut scope = Scope::new(root);
     let mut result = Vec::from_iter(arguments.next());
     while let Some(argument) = arguments.next() {
         if argument == "--" {
@@ -23,8 +70,10 @@ pub(crate) fn normalize(
             Some((name, value)) => (name, Some(value)),
             None => (text, None),
         };
-        let Some((flag, long)) = find_flag(command, name) else {
-            command = command.find_subcommand(text).unwrap_or(command);
+        let Some((flag, long)) = scope.find_flag(name) else {
+            if let Some(subcommand) = scope.command.find_subcommand(text) {
+                scope.enter(subcommand);
+            }
             result.push(argument);
             continue;
         };
@@ -51,7 +100,7 @@ pub(crate) fn normalize(
 }
 
 /// Spells out the names of the commands, and moves them in front of all flags.
-pub(crate) fn commands_first(root: Command, arguments: &[OsString]) -> Vec<OsString> {
+pub(crate) fn commands_first(root: &Command, arguments: &[OsString]) -> Vec<OsString> {
     let (names, others) = split(root, arguments, find_command);
     let (program, names) = (
         arguments.first().cloned(),
@@ -61,7 +110,7 @@ pub(crate) fn commands_first(root: Command, arguments: &[OsString]) -> Vec<OsStr
 }
 
 /// The command and subcommands that a line names in full, or asks `help` about.
-pub(crate) fn command_path(root: Command, arguments: &[OsString]) -> Vec<String> {
+pub(crate) fn command_path(root: &Command, arguments: &[OsString]) -> Vec<String> {
     let (mut names, _) = split(root, arguments, |parent, word| parent.find_subcommand(word));
     names.retain(|name| name != "help");
     names
@@ -70,26 +119,28 @@ pub(crate) fn command_path(root: Command, arguments: &[OsString]) -> Vec<String>
 /// Separates the names of the commands from the other arguments. Like etcdctl v3, this assumes that
 /// a flag which is unknown so far takes a value.
 fn split(
-    mut root: Command,
+    root: &Command,
     arguments: &[OsString],
     find: for<'a> fn(&'a Command, &str) -> Option<&'a Command>,
 ) -> (Vec<String>, Vec<OsString>) {
-    root.build();
-    let mut command = &root;
+    let mut scope = Scope::new(root);
     let mut arguments = arguments.iter().skip(1).cloned();
     let (mut names, mut others) = (Vec::new(), Vec::new());
     while let Some(argument) = arguments.next() {
         let text = argument.to_string_lossy().into_owned();
-        if let Some(subcommand) = find(command, &text) {
-            command = subcommand;
-            names.push(command.get_name().into());
+        if let Some(subcommand) = find(scope.command, &text) {
+            scope.enter(subcommand);
+            names.push(subcommand.get_name().into());
+            continue;
+        } else if text == "help" && scope.command.has_subcommands() {
+            names.push(text);
             continue;
         }
         others.push(argument);
         if text == "--" || !text.starts_with('-') {
             break;
         }
-        let takes_next = match find_flag(command, &text) {
+        let takes_next = match scope.find_flag(&text) {
             Some((flag, _)) => flag.get_action().takes_values() && !flag.is_require_equals_set(),
             None => !text.contains('=') && (text.starts_with("--") || text.len() == 2),
         };
@@ -102,30 +153,14 @@ fn split(
 }
 
 fn find_command<'a>(parent: &'a Command, word: &str) -> Option<&'a Command> {
-    // clap adds `help` on every level, which would make `endpoint he` ambiguous.
     let mut matches = parent
         .get_subcommands()
-        .filter(|it| !word.is_empty() && it.get_name().starts_with(word))
-        .filter(|it| it.get_name() != "help");
+        .filter(|it| !word.is_empty() && it.get_name().starts_with(word));
     let only = match (matches.next(), matches.next()) {
         (first, None) => first,
         (_, Some(_)) => None,
     };
     parent.find_subcommand(word).or(only)
-}
-
-fn find_flag<'a>(command: &'a Command, word: &str) -> Option<(&'a Arg, &'a str)> {
-    let name = word.strip_prefix("--").or_else(|| word.strip_prefix('-'))?;
-    let flag = command.get_arguments().find(|flag| {
-        let aliases = flag.get_all_short_aliases().unwrap_or_default();
-        let mut shorts = aliases.into_iter().chain(flag.get_short());
-        flag.get_long() == Some(name)
-            || shorts.any(|short| name.chars().eq([short]))
-            || flag
-                .get_all_aliases()
-                .is_some_and(|all| all.contains(&name))
-    })?;
-    Some((flag, flag.get_long()?))
 }
 
 #[cfg(test)]
@@ -153,7 +188,7 @@ mod tests {
         ] {
             let words: Vec<_> = given.split(' ').map(OsString::from).collect();
             let expected: Vec<_> = expected.split(' ').collect();
-            assert_eq!(commands_first(crate::v3::Cli::command(), &words), expected);
+            assert_eq!(commands_first(&crate::v3::Cli::command(), &words), expected);
         }
     }
 
@@ -173,7 +208,7 @@ mod tests {
         ] {
             let words = given.split(' ').map(OsString::from);
             let expected: Vec<_> = expected.split(' ').collect();
-            assert_eq!(normalize(crate::cli::Cli::command(), words), expected);
+            assert_eq!(normalize(&crate::cli::Cli::command(), words), expected);
         }
     }
 }

@@ -44,12 +44,11 @@ pub(crate) fn grouped(root: Command) -> Command {
 
 /// Describes every command. It is not for parsing: a shared command has the flags of both APIs.
 pub(crate) fn command() -> Command {
-    let v3 = v3::Cli::command();
-    grouped(merge(Cli::command(), &v3))
+    grouped(merge(Cli::command(), &v3::Cli::command()))
 }
 
 /// Adds the flags and subcommands that only `v3` has.
-fn merge(mut merged: Command, v3: &Command) -> Command {
+pub(crate) fn merge(mut merged: Command, v3: &Command) -> Command {
     for flag in v3.get_arguments().filter(|it| !it.is_positional()) {
         let is_same =
             |other: &&Arg| other.get_id() == flag.get_id() || other.get_long() == flag.get_long();

@@ -30,10 +30,12 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<Invocation> {
     if program_name() == "etcdutl" {
         return parse_etcdutl(arguments);
     }
-    let flag = api_flag(arguments);
+    let (own_set, v3_set) = (Cli::command(), v3::Cli::command());
+    let both = help::merge(own_set.clone(), &v3_set);
+    let flag = api_flag(&both, arguments);
     let api = flag.map_or_else(api_of_environment, Ok)?;
-    let path = go_flags::command_path(help::command(), arguments);
-    let [in_own, in_v3] = [Cli::command(), v3::Cli::command()].map(|it| find(&it, &path).is_some());
+    let path = go_flags::command_path(&both, arguments);
+    let [in_own, in_v3] = [&own_set, &v3_set].map(|it| find(it, &path).is_some());
     // Backup files belong to neither API. Each program keeps the flags and messages of its name.
     let is_snapshot = path.first().is_some_and(|it| it == "snapshot");
     let uses_v3 = match (in_own, in_v3) {
@@ -42,11 +44,11 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<Invocation> {
         (_, in_v3) => in_v3,
     };
     let own = || {
-        let mut cli: Cli = try_parse(Cli::command(), arguments)?;
+        let mut cli: Cli = try_parse(&own_set, arguments)?;
         cli.options.api = api;
         Parsed::Ok(cli)
     };
-    let v3 = || try_parse_v3::<v3::Cli>(v3::Cli::command(), arguments);
+    let v3 = || try_parse_v3::<v3::Cli>(&v3_set, arguments);
     let parsed = if uses_v3 {
         // A line without a command asks for the version or the help.
         let bare = || own().ok().filter(|it| it.command.is_none());
@@ -74,7 +76,7 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<Invocation> {
         Ok(invocation) => Ok(invocation),
         Err(error) if is_help(&error) => {
             // A list of commands includes those of the other set, since they work too.
-            let is_list = find(&help::command(), &path).is_some_and(|it| it.has_subcommands());
+            let is_list = find(&both, &path).is_some_and(|it| it.has_subcommands());
             let combined = is_list.then(|| combined_error(arguments)).flatten();
             let help = combined.filter(is_help).unwrap_or(error);
             outln!("{}", help.to_string().trim_end());
@@ -115,8 +117,8 @@ impl From<v3::Cli> for Invocation {
 }
 
 /// The last `--api` before `--`. The parsers report an invalid one.
-fn api_flag(arguments: &[OsString]) -> Option<Api> {
-    let words = go_flags::normalize(help::command(), arguments.iter().cloned());
+fn api_flag(root: &clap::Command, arguments: &[OsString]) -> Option<Api> {
+    let words = go_flags::normalize(root, arguments.iter().cloned());
     let flags = words.iter().take_while(|it| *it != "--");
     let value = flags.filter_map(|it| it.to_str()?.strip_prefix("--api="));
     Api::from_str(value.last()?, false).ok()
@@ -134,8 +136,9 @@ fn api_of_environment() -> Result<Api> {
 
 /// The help or the error that the tree of all commands has for a line.
 fn combined_error(arguments: &[OsString]) -> Option<clap::Error> {
-    let arguments = go_flags::normalize(help::command(), arguments.iter().cloned());
-    help::command().try_get_matches_from(arguments).err()
+    let root = help::command();
+    let arguments = go_flags::normalize(&root, arguments.iter().cloned());
+    root.try_get_matches_from(arguments).err()
 }
 
 fn find<'a>(root: &'a clap::Command, path: &[String]) -> Option<&'a clap::Command> {
@@ -143,7 +146,7 @@ fn find<'a>(root: &'a clap::Command, path: &[String]) -> Option<&'a clap::Comman
 }
 
 fn parse_etcdutl(arguments: &[OsString]) -> Result<Invocation> {
-    match try_parse_v3::<v3::Etcdutl>(v3::Etcdutl::command(), arguments) {
+    match try_parse_v3::<v3::Etcdutl>(&v3::Etcdutl::command(), arguments) {
         Ok(etcdutl) => {
             let cli = etcdutl.into_cli().map_err(Error::in_v3_form)?;
             Ok(cli.map_or(Invocation::Done, Invocation::from))
@@ -156,20 +159,20 @@ fn parse_etcdutl(arguments: &[OsString]) -> Result<Invocation> {
     }
 }
 
-fn try_parse<T: Parser>(command: clap::Command, arguments: &[OsString]) -> Parsed<T> {
-    let arguments = go_flags::normalize(command.clone(), arguments.iter().cloned());
-    let mut matches = help::grouped(command).try_get_matches_from(arguments)?;
+fn try_parse<T: Parser>(command: &clap::Command, arguments: &[OsString]) -> Parsed<T> {
+    let arguments = go_flags::normalize(command, arguments.iter().cloned());
+    let mut matches = help::grouped(command.clone()).try_get_matches_from(arguments)?;
     T::from_arg_matches_mut(&mut matches)
 }
 
 /// Also accepts shortened commands, and a command's flags before it. A line that parses as it is
 /// stays unchanged, because moving a repeated `--endpoints` would join its values.
-fn try_parse_v3<T: Parser>(command: clap::Command, arguments: &[OsString]) -> Parsed<T> {
-    try_parse(command.clone(), arguments).or_else(|error| {
+fn try_parse_v3<T: Parser>(command: &clap::Command, arguments: &[OsString]) -> Parsed<T> {
+    try_parse(command, arguments).or_else(|error| {
         if is_help(&error) {
             return Err(error);
         }
-        let reordered = go_flags::commands_first(command.clone(), arguments);
+        let reordered = go_flags::commands_first(command, arguments);
         // `move` is short for `move-leader` only with a member ID. Otherwise it is our own command.
         let is_id = |it: &OsString| u64::from_str_radix(&it.to_string_lossy(), 16).is_ok();
         if arguments.contains(&"move".into())
@@ -255,13 +258,13 @@ mod tests {
     fn every_command_takes_every_output_flag() {
         for flag in ["-w json", "-o json", "--json"] {
             for line in lines(&Cli::command()).into_iter().map(completed) {
-                let cli = try_parse::<Cli>(Cli::command(), &words(&format!("{line} {flag}")));
+                let cli = try_parse::<Cli>(&Cli::command(), &words(&format!("{line} {flag}")));
                 let options = cli.expect(&line).options.with_environment(false);
                 assert!(options.is_json(), "{line}");
             }
             for line in lines(&v3::Cli::command()).into_iter().map(completed) {
                 let words = words(&format!("{line} {flag}"));
-                try_parse_v3::<v3::Cli>(v3::Cli::command(), &words).expect(&line);
+                try_parse_v3::<v3::Cli>(&v3::Cli::command(), &words).expect(&line);
             }
         }
     }
@@ -269,6 +272,6 @@ mod tests {
     #[test]
     fn the_api_flag_may_be_anywhere_before_a_command_to_run() {
         let arguments = words("c --api v2 lock -api=v3 a -- run --api v2");
-        assert_eq!(api_flag(&arguments), Some(Api::V3));
+        assert_eq!(api_flag(&help::command(), &arguments), Some(Api::V3));
     }
 }

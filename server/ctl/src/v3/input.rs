@@ -94,7 +94,7 @@ impl RequestText {
 pub(super) fn parse_line<T: Parser>(line: &[u8]) -> std::result::Result<T, String> {
     let words = split(line).ok_or("a quoted word is malformed")?;
     let words = std::iter::once(OsString::new()).chain(words);
-    T::try_parse_from(go_flags::normalize(T::command(), words)).map_err(|error| {
+    T::try_parse_from(go_flags::normalize(&T::command(), words)).map_err(|error| {
         let text = error.to_string();
         let summary = text.split("\n\n").next().unwrap_or_default();
         let words: Vec<_> = summary
