@@ -43,14 +43,12 @@ fn convert_to_text_format(open_metrics: &str) -> String {
                 ""
             };
             if let Some(text) = help.take().and_then(|help| help.splitn(4, ' ').nth(3)) {
-                output.push_str(&format!("# HELP {name}{suffix} {text}\n"));
+                output.extend(["# HELP ", name, suffix, " ", text, "\n"]);
             }
-            output.push_str(&format!("# TYPE {name}{suffix} {kind}\n"));
+            output.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
         } else if !line.starts_with("# ") {
-            let (name, rest) = match line.split_once(TOTAL) {
-                Some((name, rest)) if omits_suffix => (name, rest),
-                Some(_) | None => (line, ""),
-            };
+            let without_suffix = omits_suffix.then(|| line.split_once(TOTAL)).flatten();
+            let (name, rest) = without_suffix.unwrap_or((line, ""));
             output.push_str(name);
             output.push_str(rest);
             output.push('\n');

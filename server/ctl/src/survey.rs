@@ -117,7 +117,7 @@ async fn query_through_peers(client: &Client, survey: &mut Survey) {
             report.state = State::Running {
                 status: it.status,
                 not_ready: it.not_ready,
-                metrics: it.metrics,
+                metrics: it.metrics.map(Into::into),
             };
         }
     }
@@ -268,7 +268,7 @@ async fn examine(client: &Client, url: &str, mut status: Box<MemberStatus>) -> R
     let metrics = client.send_to(url, Request::get("/metrics")).await;
     let metrics = metrics
         .and_then(Response::success)
-        .map(|response| String::from_utf8_lossy(&response.body).into_owned())
+        .map(|response| String::from_utf8_lossy(&response.body).into_owned().into())
         .map_err(|error| error.to_string());
     Ok(State::Running {
         status,

@@ -129,7 +129,7 @@ async fn assess_all(node: Node, root: Option<Reader>) -> String {
             Ok(it) => State::Running {
                 status: it.status,
                 not_ready: it.not_ready,
-                metrics: it.metrics,
+                metrics: it.metrics.map(Into::into),
             },
             Err(_) if name.is_empty() => State::Unstarted,
             // It may still serve its clients, so it does not count as unreachable.
@@ -182,7 +182,9 @@ fn describe(survey: &Survey, Report { member, state }: &Report) -> Value {
         }
         for (field, series) in METRIC_FIELDS {
             let value = |line: &str| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok();
-            let value: Option<u64> = metrics.as_deref().unwrap_or("").lines().find_map(value);
+            let name = series.split('{').next().unwrap_or(series);
+            let lines = metrics.as_ref().map_or("", |it| it.lines_of(name));
+            let value: Option<u64> = lines.lines().find_map(value);
             entry[field] = value.into();
         }
     }

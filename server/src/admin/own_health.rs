@@ -59,7 +59,7 @@ impl OwnSurvey {
         let mut own = Some(State::Running {
             status: Box::new(status),
             not_ready: failed_checks(node, &view, &diagnostics, read_failure),
-            metrics: Ok(String::new()),
+            metrics: Ok(Default::default()),
         });
         let mut reports = Vec::new();
         for id in diagnostics.membership.members().keys() {
@@ -116,7 +116,7 @@ impl OwnSurvey {
     pub(super) fn findings(&mut self, text: &str) -> Vec<Finding> {
         for report in &mut self.survey.reports {
             if let State::Running { metrics, .. } = &mut report.state {
-                *metrics = Ok(text.to_owned());
+                *metrics = Ok(text.to_owned().into());
             }
         }
         findings(&self.survey, matches!(self.audience, Audience::Anyone))

@@ -2,7 +2,6 @@
 //! *continuous* one, which reports its age to the members, or a *snapshot* that a client has saved.
 
 use super::finding::{Advice, Finding, Note, Severity};
-use super::series::samples;
 use super::survey::{Report, Survey};
 use super::text::duration;
 
@@ -50,7 +49,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
 
 pub(super) fn age(survey: &Survey, kind: &str) -> Option<u64> {
     let metrics = survey.reports.iter().filter_map(Report::metrics);
-    let ages = metrics.flat_map(|text| samples(text, "quorate_backup_age_seconds"));
+    let ages = metrics.flat_map(|text| text.samples("quorate_backup_age_seconds"));
     ages.filter(|(it, _)| *it == kind).map(|(_, age)| age).min()
 }
 
@@ -100,8 +99,7 @@ fn snapshot(survey: &Survey) -> Option<Finding> {
 pub(super) fn emptiness(survey: &Survey) -> Option<Note> {
     let is_unused = |report: &Report| {
         // The v3 revision is 1 until the first write.
-        let revision = |text| samples(text, "quorate_v3_revision").next();
-        let revision = report.metrics().and_then(revision);
+        let revision = (report.metrics()).and_then(|it| it.samples("quorate_v3_revision").next());
         revision.is_none_or(|(_, it)| it <= 1)
             && (report.status()).is_none_or(|it| it.keys == 0 && !it.auth_enabled)
     };
@@ -147,7 +145,7 @@ mod tests {
             let state = State::Running {
                 status: from_value(status).expect("a status"),
                 not_ready: None,
-                metrics: Ok(ages.iter().map(line).collect()),
+                metrics: Ok(String::from_iter(ages.iter().map(line)).into()),
             };
             let member = Member::default();
             let survey = Survey {

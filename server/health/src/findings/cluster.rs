@@ -6,7 +6,6 @@ use quorate_core::membership::UPGRADE_ADVICE;
 use quorate_runtime::internal::PeerErrorKind;
 
 use super::finding::{Advice, Finding, Fix, Note};
-use super::series::samples;
 use super::survey::{Member, Report, State, Survey};
 use crate::status::{MemberStatus, PeerLink};
 
@@ -440,8 +439,8 @@ fn cluster_format(survey: &Survey, newest: &MemberStatus) -> Finding {
 
 fn corruption_alarm(survey: &Survey) -> Option<Finding> {
     let is_set = |report: &Report, name| {
-        let metrics = report.metrics().unwrap_or_default();
-        samples(metrics, name).any(|(_, value)| value > 0)
+        let metrics = report.metrics();
+        metrics.is_some_and(|it| it.samples(name).any(|(_, value)| value > 0))
     };
     let mut reports = survey.reports.iter();
     if let Some(Report { member, .. }) = reports.find(|it| is_set(it, "quorate_corrupt")) {

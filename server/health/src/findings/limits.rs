@@ -49,7 +49,7 @@ fn recent(report: &Report, counter: Selector) -> f64 {
         .map(|it| it.counters_ten_minutes_ago.as_str());
     let texts = report.metrics().zip(earlier).into_iter();
     texts
-        .flat_map(|(now, earlier)| select(now, earlier, counter))
+        .flat_map(|(now, earlier)| now.select(earlier, counter))
         .map(|(_, it)| it)
         .sum()
 }

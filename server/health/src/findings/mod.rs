@@ -30,7 +30,7 @@ use std::cmp::Reverse;
 
 pub use finding::{Advice, Finding, Fix, Note, Severity};
 pub use recovery::{Archive, Lag, RestoreTest, Timeline};
-pub use series::{label, samples, series};
+pub use series::{MetricsText, label, samples, series};
 pub use settings::advertised_urls;
 pub use signals::{alert_rules, counters};
 pub use survey::{Member, Report, State, Survey};

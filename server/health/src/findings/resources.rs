@@ -3,7 +3,7 @@
 use quorate_util::text::{byte_size, counted};
 
 use super::finding::{Advice, Finding};
-use super::series::{increases, samples};
+use super::series::{MetricsText, increases};
 use super::survey::{Report, State, Survey};
 use super::text::time_left;
 use crate::status::{MemberStatus, Validity};
@@ -31,11 +31,11 @@ pub(super) fn check(survey: &Survey, report: &Report) -> Vec<Finding> {
     let name = report.member.label();
     let mut findings = vec![disk(name, status, survey.free_bytes_min)];
     findings.extend(misplaced_log(name, status));
-    findings.extend(quota(name, status, report.metrics().unwrap_or_default()));
+    findings.extend(quota(name, status, report.metrics()));
     match metrics {
         Ok(metrics) => {
             let earlier = &status.counters_ten_minutes_ago;
-            findings.extend(fsync(name, metrics, earlier));
+            findings.extend(fsync(name, metrics.lines_of(FSYNC_BUCKETS), earlier));
             findings.extend(certificates(name, metrics, survey.now));
         }
         Err(error) => findings.push(Finding::unknown(
@@ -93,8 +93,12 @@ fn misplaced_log(name: &str, status: &MemberStatus) -> Option<Finding> {
     ))
 }
 
-fn quota(name: &str, status: &MemberStatus, metrics: &str) -> Option<Finding> {
-    let value = |name| samples(metrics, name).next().map_or(0, |(_, value)| value);
+fn quota(name: &str, status: &MemberStatus, metrics: Option<&MetricsText>) -> Option<Finding> {
+    let value = |name| {
+        metrics
+            .and_then(|it| it.samples(name).next())
+            .map_or(0, |(_, value)| value)
+    };
     let quota = value("etcd_server_quota_backend_bytes");
     let used = value("quorate_live_bytes");
     let usage = format!(
@@ -148,7 +152,7 @@ fn fsync(name: &str, metrics: &str, earlier: &str) -> Option<Finding> {
     })
 }
 
-fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
+fn certificates(name: &str, metrics: &MetricsText, now: u64) -> Vec<Finding> {
     let check_expiry = |(flag, expiry): (&str, u64)| {
         let fix = "replace the file; the member reloads it without a restart";
         let fix = Advice::ReplaceCertificate.with(fix);
@@ -161,7 +165,7 @@ fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
         };
         let message = format!("--{flag} of {name} expires in {}", time_left(left));
         // Without a sample of the lifetime, the earliest warning applies.
-        let mut lifetimes = samples(metrics, "quorate_certificate_lifetime_seconds");
+        let mut lifetimes = metrics.samples("quorate_certificate_lifetime_seconds");
         let lifetime = lifetimes
             .find(|&(it, _)| it == flag)
             .map_or(u64::MAX, |(_, it)| it);
@@ -172,13 +176,17 @@ fn certificates(name: &str, metrics: &str, now: u64) -> Vec<Finding> {
             Finding::ok("certificate", message)
         }
     };
-    let unusable = samples(metrics, "quorate_certificate_unusable").filter(|&(_, it)| it > 0);
+    let unusable = metrics
+        .samples("quorate_certificate_unusable")
+        .filter(|&(_, it)| it > 0);
     let unusable = unusable.map(|(flag, _)| {
         let cause = format!("--{flag} of {name} is unusable, so the member could not restart");
         let fix = "repair the file or its key; the member's log has the cause";
         Finding::failure("certificate", cause, Advice::ReplaceCertificate.with(fix))
     });
-    let expiries = samples(metrics, "quorate_certificate_expiry_seconds").map(check_expiry);
+    let expiries = metrics
+        .samples("quorate_certificate_expiry_seconds")
+        .map(check_expiry);
     unusable.chain(expiries).collect()
 }
 
@@ -228,7 +236,7 @@ mod tests {
     fn an_unusable_certificate_file_is_a_failure() {
         let metrics = "quorate_certificate_unusable{flag=\"cert-file\"} 0\n\
                        quorate_certificate_unusable{flag=\"peer-cert-file\"} 1";
-        let [finding] = &certificates("a", metrics, 0)[..] else {
+        let [finding] = &certificates("a", &metrics.to_owned().into(), 0)[..] else {
             panic!("only one file is unusable");
         };
         assert_eq!(finding.severity, Severity::Failure);
@@ -239,6 +247,7 @@ mod tests {
     fn certificates_are_reported_a_month_before_they_expire() {
         let expiry = 100 * DAY_SECONDS;
         let metrics = format!("quorate_certificate_expiry_seconds{{flag=\"cert-file\"}} {expiry}");
+        let metrics = metrics.into();
         let on = |day| certificates("a", &metrics, day * DAY_SECONDS)[0].severity;
         assert_eq!(
             [70, 71, 101].map(on),

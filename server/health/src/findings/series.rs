@@ -1,6 +1,54 @@
 //! Reads series from the text of `/metrics`.
 
+use std::collections::HashMap;
 use std::fmt;
+use std::ops::Range;
+
+/// The text of `/metrics`, indexed for the many checks that each read a few of its lines.
+#[derive(Debug, Default)]
+pub struct MetricsText {
+    text: String,
+    /// By name, the part of the text from its first sample to its last.
+    spans: HashMap<String, Range<usize>>,
+}
+
+impl From<String> for MetricsText {
+    fn from(text: String) -> Self {
+        let (mut spans, mut end) = (HashMap::<String, Range<usize>>::new(), 0);
+        for line in text.split_inclusive('\n') {
+            let start = end;
+            end += line.len();
+            let name = line.split(['{', ' ']).next().unwrap_or_default();
+            match spans.get_mut(name) {
+                Some(span) => span.end = end,
+                None => drop(spans.insert(name.to_owned(), start..end)),
+            }
+        }
+        Self { text, spans }
+    }
+}
+
+impl MetricsText {
+    /// The lines that hold all samples of a metric, and few others.
+    #[must_use]
+    pub fn lines_of(&self, name: &str) -> &str {
+        self.spans.get(name).map_or("", |it| &self.text[it.clone()])
+    }
+
+    /// See [`samples`].
+    pub(super) fn samples<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+        samples(self.lines_of(name), name)
+    }
+
+    /// See [`select`].
+    pub(super) fn select<'a>(
+        &'a self,
+        earlier: &'a str,
+        selector: Selector,
+    ) -> impl Iterator<Item = (&'a str, f64)> {
+        select(self.lines_of(selector.name), earlier, selector)
+    }
+}
 
 /// The series of one metric whose labels satisfy all matchers. It displays as PromQL.
 #[derive(Clone, Copy)]
@@ -85,13 +133,14 @@ fn named<'a>(
     earlier: &'a str,
     name: &'a str,
 ) -> impl Iterator<Item = (&'a str, f64)> {
+    let earlier = Vec::from_iter(earlier.lines().filter(|it| it.starts_with(name)));
     metrics.lines().filter_map(move |line| {
         let rest = line
             .strip_prefix(name)
             .filter(|it| it.starts_with(['{', ' ']))?;
         let (labels, value) = rest.rsplit_once(' ')?;
         let series = line.strip_suffix(value)?;
-        let before = (earlier.lines()).find_map(|it| it.strip_prefix(series)?.parse::<f64>().ok());
+        let before = (earlier.iter()).find_map(|it| it.strip_prefix(series)?.parse::<f64>().ok());
         Some((labels, value.parse::<f64>().ok()? - before.unwrap_or(0.0)))
     })
 }

@@ -6,6 +6,7 @@ use quorate_core::replica::Impairment;
 use serde::{Deserialize, Serialize};
 
 use super::recovery::Archive;
+use super::series::MetricsText;
 use crate::status::{MemberStatus, PeerLink};
 
 #[derive(Debug, Default)]
@@ -64,7 +65,7 @@ pub enum State {
         not_ready: Option<String>,
         /// The text of `/metrics`, or why it could not be read.
         #[serde(skip)]
-        metrics: Result<String, String>,
+        metrics: Result<MetricsText, String>,
     },
     Unstarted,
     /// The member runs etcd, or an unsupported release whose status lacks what the checks read.
@@ -213,11 +214,11 @@ impl Report {
         Some(status)
     }
 
-    pub(super) fn metrics(&self) -> Option<&str> {
+    pub(super) fn metrics(&self) -> Option<&MetricsText> {
         let State::Running { metrics, .. } = &self.state else {
             return None;
         };
-        metrics.as_deref().ok()
+        metrics.as_ref().ok()
     }
 
     /// Whether the member's own disk, lag or diverged state fails its reads, whatever the state of
@@ -256,7 +257,7 @@ impl Report {
             state: State::Running {
                 status: serde_json::from_value(status).expect("a status"),
                 not_ready: not_ready.map(Into::into),
-                metrics: Ok(String::new()),
+                metrics: Ok(MetricsText::default()),
             },
         }
     }

@@ -10,7 +10,7 @@ use quorate_util::text::counted;
 use super::finding::{Advice, Finding, Severity};
 use super::limits::RULE_COUNTERS;
 use super::resources::FSYNC_BUCKETS;
-use super::series::{Matcher, Selector, all, label, one_of, only, select};
+use super::series::{Matcher, MetricsText, Selector, all, label, one_of, only};
 use super::survey::{Report, Survey};
 use super::text::duration;
 use crate::status::MemberStatus;
@@ -146,7 +146,7 @@ impl Signal {
         };
         // A disk that hangs may block the metrics, which read the certificate files.
         let seconds = status.oldest_disk_operation_seconds;
-        let substitute = format!("quorate_disk_operation_seconds {seconds}");
+        let substitute = format!("quorate_disk_operation_seconds {seconds}").into();
         let metrics = report.metrics().unwrap_or(&substitute);
         let counter = quantity.counters().first().copied();
         let earlier = match counter {
@@ -158,7 +158,7 @@ impl Signal {
         let findings = values.into_iter().map(|(labels, value)| {
             let mut finding = self.finding(advice, report.member.label(), labels, value);
             if let Some(counter) = counter {
-                let mut latest = select(metrics, &status.counters_one_minute_ago, counter);
+                let mut latest = metrics.select(&status.counters_one_minute_ago, counter);
                 let goes_on = latest.any(|it| it.1 > 0.0 && (labels.is_empty() || it.0 == labels));
                 finding.message += if goes_on {
                     " in the last 10 minutes, also in the last minute"
@@ -204,8 +204,8 @@ impl Quantity {
     }
 
     /// The labels and the value of each series.
-    fn values<'a>(self, metrics: &'a str, earlier: &'a str) -> Vec<(&'a str, f64)> {
-        let series = |selector| select(metrics, earlier, selector);
+    fn values<'a>(self, metrics: &'a MetricsText, earlier: &'a str) -> Vec<(&'a str, f64)> {
+        let series = |selector| metrics.select(earlier, selector);
         let sum = |selector| series(selector).map(|(_, value)| value).sum::<f64>();
         let share = |labels, part: f64, whole: f64| {
             (part >= SHARE_EVENTS_MIN && whole > 0.0).then(|| (labels, part / whole))

@@ -100,7 +100,7 @@ fn report(id: &str, changes: &str, metrics: &str) -> Report {
     let state = State::Running {
         status: from_value(status).expect("a status"),
         not_ready: None,
-        metrics: Ok(format!("{metrics}\n{backup}\n")),
+        metrics: Ok(format!("{metrics}\n{backup}\n").into()),
     };
     let member: Member = from_value(json!({ "id": id })).expect("a member");
     Report { member, state }
