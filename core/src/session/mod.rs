@@ -36,7 +36,7 @@ mod windows;
 pub use admission::{
     AccountId, Admission, AdmissionOutput, Allowance, BODY_COPIES, Cause, ChargeKind, Claim,
     Demand, Direction, Eviction, FairQueue, Measure, OpenAccount, Prepaid, QueuePlace, Quotas,
-    RATE_MIN, Rates, Reservation, RuleCounts, Vacancy, WAIT_MAX, WaitId, WriteWeight,
+    RATE_MIN, Rates, Reservation, RuleCounts, SILENCE_MAX, Vacancy, WAIT_MAX, WaitId, WriteWeight,
 };
 pub use authorization::{Authorization, Completion, Step};
 pub use contender::{Contender, ContenderStep};

@@ -156,6 +156,14 @@ impl Record {
         Ok(())
     }
 
+    /// Call this once an upload has arrived. It may have been charged only for that so far.
+    pub(crate) async fn hold_copies(&self) -> Result<(), Refused> {
+        match self.update(|core, id| core.take_owed_bytes(id)) {
+            0 => Ok(()),
+            bytes => self.hold(ChargeKind::Brief, bytes).await,
+        }
+    }
+
     /// How much of a large body may arrive, because it has its memory.
     pub(crate) fn upload_bytes(&self) -> usize {
         self.0.live.upload_bytes.load(Relaxed)

@@ -135,6 +135,10 @@ impl ConnectionRecord {
         self.update(|core, id| core.allowance(id, has_backlog))
     }
 
+    pub(crate) fn on_probe_answered(&self) {
+        self.update_now(Core::on_probe_answered);
+    }
+
     /// Whether calls were waiting to start when its last turn began.
     pub(crate) fn has_backlog(&self) -> bool {
         self.0.has_backlog.load(Relaxed)

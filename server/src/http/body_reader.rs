@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::EXPECT;
 use http::request::Parts;
-use quorate_core::session::{Allowance, RATE_MIN};
+use quorate_core::session::{RATE_MIN, SILENCE_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -196,6 +196,11 @@ impl BodyReader {
             data.extend_from_slice(&std::mem::take(&mut first));
             data.extend_from_slice(&bytes);
         }
+        if let Some(record) = record.filter(|it| it.upload_bytes() > 0) {
+            Box::pin(record.hold_copies())
+                .await
+                .or(Err(BodyError::Busy))?;
+        }
         if data.is_empty() {
             return Ok(first);
         }
@@ -267,13 +272,13 @@ impl RateCheck<'_> {
     }
 }
 
-/// Waits for `frame`. An upload tells core meanwhile that its connection may be blocked.
+/// Waits for `frame`, and tells core meanwhile that the connection may be blocked.
 async fn report_silence<F: Future + Unpin>(record: Option<&Record>, mut frame: F) -> F::Output {
-    let Some(record) = record.filter(|it| it.upload_bytes() > 0) else {
+    let Some(record) = record.filter(|it| it.connection().is_multiplexed()) else {
         return frame.await;
     };
     loop {
-        match tokio::time::timeout(Allowance::BLOCKED_AFTER, &mut frame).await {
+        match tokio::time::timeout(SILENCE_MAX, &mut frame).await {
             Ok(frame) => return frame,
             Err(_) => record.on_no_input(),
         }

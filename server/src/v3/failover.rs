@@ -65,14 +65,20 @@ pub(super) fn redirect(call: &Call, at_start: Option<Impairment>, status: Status
         return error::no_leader();
     }
     let reason = format!("quorate: this member has stepped aside because {impairment}");
+    let advice = || Status::unavailable(format!("{reason}; use another member"));
+    not_sent(call, &reason).unwrap_or_else(advice)
+}
+
+/// The error that makes clientv3 repeat a call that had no effect. `None` for other clients.
+pub(super) fn not_sent(call: &Call, reason: &str) -> Option<Status> {
     if !is_grpc_go(&call.head.headers) || !matches!(call.format, Format::Grpc(_)) {
-        return Status::unavailable(format!("{reason}; use another member"));
+        return None;
     }
     let mut status = Status::unavailable(NOT_SENT);
     if let Ok(reason) = MetadataValue::try_from(reason) {
         status.metadata_mut().insert("quorate-reason", reason);
     }
-    status
+    Some(status)
 }
 
 /// Whether an error may be due to the outdated users and roles of an impaired member.

@@ -13,9 +13,6 @@
 //!
 //! Many clients send one whole body after the other, so on a *full link* their keepalives wait for
 //! all of them. There too the window narrows, and only enough uploads go on to keep the link busy.
-//!
-//! A proxy may pass frames on in their order of arrival. One shut window then *blocks* the uploads
-//! that have their memory. So if those get no input, the free memory goes to the waiting bodies.
 
 use super::requests::REQUEST_BYTES;
 use super::{AccountId, Admission, BODY_COPIES, Connection, Direction};
@@ -61,14 +58,9 @@ pub struct Allowance {
     /// The window for all streams together. It bounds the input that arrives before the client
     /// learns of a narrower window.
     pub connection_bytes: usize,
-}
-
-impl Allowance {
-    /// A connection is blocked once its uploads have had no input for this long.
-    pub const BLOCKED_AFTER: Duration = Duration::from_millis(500);
-
-    /// The window of its streams is then this multiple of the usual one.
-    pub const BLOCKED_FACTOR: u32 = 8;
+    /// Whether to send a frame that the client must acknowledge, and then to call
+    /// [`Admission::on_probe_answered`].
+    pub is_probe_due: bool,
 }
 
 impl Connection {
@@ -123,39 +115,34 @@ impl<H: Clone, W> Admission<H, W> {
         let fitting = self.room(self.connection(id)) / (REQUEST_BYTES + window);
         let least = (UNHELD_CALLS / self.bursting.max(1)).max(BURST_REQUESTS);
         let in_flight_bytes = self.in_flight_bytes(self.connection(id));
-        let has_free_memory = self.used() < self.level(13);
+        let has_free_memory = self.used() < self.level(14);
         let connection = self.connection_mut(id);
         // It stays held back until nothing waits, because a wider window releases every body.
         let is_waiting = has_backlog || connection.waiting > 0 && connection.is_bursting();
         connection.is_held_back = is_waiting && (fitting == 0 || connection.is_held_back);
-        connection.is_blocked &= is_waiting;
+        let is_probe_due = connection.follow_silence(has_backlog);
         connection.has_allowance = true;
         let input_at = connection.flows[Direction::Input as usize].at;
         let is_recent = |it: &FullLink| input_at.since(it.at) < LINK_WAIT_MAX;
         let is_full = |it: &FullLink| is_waiting || connection.is_bursting() && is_recent(it);
         connection.full_link = connection.full_link.filter(is_full);
-        let stream_bytes = if connection.is_blocked && has_free_memory {
-            window * Allowance::BLOCKED_FACTOR as usize
-        } else if connection.is_held_back || connection.full_link.is_some() {
+        let stream_bytes = if connection.is_held_back || connection.full_link.is_some() {
             NARROW_WINDOW_BYTES
         } else {
             window
         };
+        // Any call in the backlog may be the one that blocks the others.
+        let calls = match connection.is_blocked && has_free_memory {
+            true => BURST_REQUESTS,
+            false => least.saturating_sub(connection.requests - connection.lasting),
+        };
         Allowance {
-            calls: fitting.max(least.saturating_sub(connection.requests - connection.lasting)),
+            is_probe_due,
+            calls: calls.max(fitting),
             stream_bytes,
             connection_bytes: CONNECTION_BYTES_MAX
                 .min(in_flight_bytes + connection.upload_bytes / BODY_COPIES),
         }
-    }
-
-    /// Call this for each [`Allowance::BLOCKED_AFTER`] that a request waits for more of its body.
-    /// Its connection then needs a turn.
-    pub fn on_no_input(&mut self, now: Instant, id: AccountId) {
-        let silence_max = Allowance::BLOCKED_AFTER + self.turn_lag(now);
-        let connection = self.connection_mut(id);
-        let silence = now.since(connection.flows[Direction::Input as usize].at);
-        connection.is_blocked |= connection.is_bursting() && silence >= silence_max;
     }
 
     /// Records that a request may stay open for as long as its client or an operator's rule wants.

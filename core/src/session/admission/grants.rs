@@ -17,6 +17,9 @@ impl<H: Clone, W> Admission<H, W> {
     /// may not overtake those that wait.
     #[must_use]
     pub fn take(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
+        if kind == ChargeKind::Upload && self.connection(id).is_blocked {
+            return self.grant_one_copy(id, bytes);
+        }
         let lane = self.lane(id, kind);
         let is_behind = self.needs_turn(id, kind) && self.lane_heads().any(|it| it.lane == lane);
         !is_behind && self.grant(now, id, lane, bytes)
@@ -71,8 +74,10 @@ impl<H: Clone, W> Admission<H, W> {
             (self.level(11), self.level(20))
         };
         // Refuse at once what is unlikely to be granted: an account that would alone exceed the
-        // level for any charge, a guest's stream, or a stream in its `REFUSAL_PERIOD`.
+        // level for any charge, a guest's stream, or a stream in its `REFUSAL_PERIOD`. An upload
+        // that keeps the others from ending would never get their memory.
         let is_hopeless = match kind {
+            ChargeKind::Upload if self.would_block(id) => true,
             ChargeKind::Brief | ChargeKind::Upload => {
                 bytes > self.small_bytes() && account.bytes + bytes > self.level(12)
             }
@@ -168,9 +173,7 @@ impl<H: Clone, W> Admission<H, W> {
         }
         // A guest's upload is not counted as one, so that it cannot delay other clients' turns.
         if kind == ChargeKind::Upload && !self.connection(id).is_guest {
-            self.accounts[id.0].upload_bytes += bytes;
-            self.connection_mut(id).upload_bytes += bytes;
-            self.upload_bytes += bytes;
+            self.count_upload(id, bytes);
             if !lane.is_burst {
                 self.upload_at = now;
             } else if takes_turn {
@@ -190,6 +193,12 @@ impl<H: Clone, W> Admission<H, W> {
             connection.has_kept_alive |= kind == ChargeKind::Keepalive;
         }
         true
+    }
+
+    pub(super) fn count_upload(&mut self, id: AccountId, bytes: usize) {
+        self.accounts[id.0].upload_bytes += bytes;
+        self.connection_mut(id).upload_bytes += bytes;
+        self.upload_bytes += bytes;
     }
 
     /// See [`UPLOAD_TURN`].
@@ -220,9 +229,13 @@ impl<H: Clone, W> Admission<H, W> {
         kind == ChargeKind::Upload && is_new && !self.connection(id).is_guest
     }
 
-    fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
+    pub(super) fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
         let Waiter { account, bytes, .. } = self.queue[&place];
-        let is_granted = self.grant(now, account, place.lane, bytes);
+        let is_blocked = self.connection(account).is_blocked;
+        let is_granted = match place.lane.kind == ChargeKind::Upload && is_blocked {
+            true => self.grant_one_copy(account, bytes),
+            false => self.grant(now, account, place.lane, bytes),
+        };
         if is_granted && let Some(waiter) = self.dequeue(place) {
             self.granted_at = now;
             self.outputs

@@ -12,6 +12,7 @@
 //! A *rule* (`store::Rule`) sets [`rates`] for a user or key prefix, or [`quotas`] for a prefix.
 
 mod backstop;
+mod blocking;
 mod bursts;
 mod eviction;
 mod fair_queue;
@@ -28,6 +29,7 @@ mod write_window;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 
+pub use blocking::SILENCE_MAX;
 pub use bursts::Allowance;
 pub use eviction::{Cause, Eviction, Measure, Vacancy};
 pub use fair_queue::{Claim, FairQueue};
@@ -199,7 +201,10 @@ struct Connection {
     /// Whether its driver obeys an [`Allowance`].
     has_allowance: bool,
     is_held_back: bool,
+    /// See [`blocking`].
     is_blocked: bool,
+    is_deadlocked: bool,
+    silence: blocking::Silence,
     full_link: Option<bursts::FullLink>,
     /// See [`Admission::has_waited_for_leader`].
     failing_until: Instant,
@@ -226,6 +231,8 @@ struct Account<H> {
     upload_bytes: usize,
     /// The part of its handler's memory that is charged with its body.
     deferred_bytes: usize,
+    /// The part of `upload_bytes` that it gets only once its body has arrived.
+    owed_bytes: usize,
     stalled_since: Option<Instant>,
     transfer: Option<progress::Transfer>,
     /// It may stay open for as long as its client wants.
@@ -291,6 +298,8 @@ impl<H: Clone, W> Admission<H, W> {
             has_allowance: false,
             is_held_back: false,
             is_blocked: false,
+            is_deadlocked: false,
+            silence: blocking::Silence::since(now),
             full_link: None,
             failing_until: Instant::default(),
             is_guest: true,
@@ -489,6 +498,7 @@ impl<H: Clone, W> Admission<H, W> {
             bytes: 0,
             upload_bytes: 0,
             deferred_bytes: 0,
+            owed_bytes: 0,
             stalled_since: None,
             transfer: None,
             is_lasting: false,

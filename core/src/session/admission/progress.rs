@@ -6,6 +6,7 @@
 //! *passed over*, so its own window is shut. A busy stream thus shelters stalled ones only for a
 //! while, and a guest's shelters none.
 
+use super::blocking::Silence;
 use super::{Account, AccountId, Admission, QueuePlace};
 use crate::time::{Duration, Instant};
 
@@ -112,6 +113,10 @@ impl<H: Clone, W> Admission<H, W> {
         {
             let moved = connection.flows[Direction::Input as usize].bytes - transfer.moved_before;
             connection.on_body_waited(now, now.since(since), moved);
+            // A proxy's other clients may send small bodies, while those with the uploads wait.
+            if account.upload_bytes > 0 || connection.upload_bytes == 0 {
+                connection.silence = Silence::since(now);
+            }
         }
     }
 
@@ -132,6 +137,12 @@ impl<H: Clone, W> Admission<H, W> {
         if lag > USUAL_LAG_MAX && turn_lag >= self.turn_lag(now) {
             self.peak_turn_lag = (now, turn_lag);
         }
+    }
+
+    /// Whether a request waits for more of its body.
+    pub(super) fn is_receiving(account: &Account<H>) -> bool {
+        let is_input = |it: Transfer| it.direction == Direction::Input;
+        account.stalled_since.is_some() && account.transfer.is_some_and(is_input)
     }
 
     /// How long a connection may recently have waited for the member to serve it.

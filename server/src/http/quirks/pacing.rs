@@ -85,6 +85,7 @@ struct State<S> {
     streams_max: u32,
     /// The window of streams in the last turn.
     window_bytes: Option<usize>,
+    is_probed: bool,
     backlog_charge: Charge,
 }
 
@@ -120,6 +121,7 @@ impl<S> PacedStream<S> {
             has_written: false,
             streams_max: u32::MAX,
             window_bytes: None,
+            is_probed: false,
             backlog_charge: connection.record().charge(0),
         })))
     }
@@ -142,7 +144,9 @@ impl<S> PacedStream<S> {
         calls.begin_turn(allowance.calls);
         let bytes = allowance.stream_bytes;
         let announced = state.window_bytes.replace(bytes);
-        if announced.is_some_and(|it| it != bytes) {
+        // The acknowledgement of a window, even of the same one, answers a probe.
+        state.is_probed |= allowance.is_probe_due;
+        if announced.is_some_and(|it| it != bytes) || allowance.is_probe_due {
             state.connection.0.windows.announce(windows::size(bytes));
             state.stream.rewriter.awaited_acks += 1;
         }
@@ -167,6 +171,10 @@ impl<S: AsyncWrite + Unpin> PacedStream<S> {
         let mut state = lock(&self.0);
         let flushed = state.poll_flush(context);
         state.charge_backlog(context)?;
+        if state.is_probed && state.stream.rewriter.awaited_acks == 0 {
+            state.is_probed = false;
+            state.connection.record().on_probe_answered();
+        }
         let kept_bytes = state.batch.capacity().saturating_sub(BATCH_BYTES_MAX);
         state.batch_charge.resize(kept_bytes);
         let unanswered = &state.connection.0.unanswered_frames;

@@ -8,16 +8,14 @@
 
 use std::sync::Mutex;
 
-use quorate_core::session::Allowance;
-
 use super::authority::FRAME_HEAD_BYTES;
 use crate::admission::lock;
 
 /// The part that a stream gets for its handler, as a multiple of the window that it began with.
 const WITHHELD: u32 = 15;
 
-/// h2's window as such a multiple. It must cover the largest one that is ever announced.
-const FACTOR: u32 = Allowance::BLOCKED_FACTOR + WITHHELD;
+/// h2's window as such a multiple.
+const FACTOR: u32 = 1 + WITHHELD;
 
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];

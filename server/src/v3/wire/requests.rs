@@ -16,14 +16,14 @@ use tonic::{Code, Result, Status};
 use super::grpc::Payload;
 use super::json_stream::JsonScanner;
 use super::{grpc, json};
-use crate::admission::{Charge, ChargeKind};
+use crate::admission::{Charge, ChargeKind, Refused};
 use crate::http::Incoming;
 use crate::http::body_reader::{BodyError, DeclaredLength};
 use crate::http::wake_filter::WakeFilter;
 use crate::v3::call::{Call, Format, INLINE_BYTES_MAX};
-use crate::v3::error;
 use crate::v3::methods::SHORT;
 use crate::v3::services::import;
+use crate::v3::{error, failover};
 
 /// The limit for a watch or keepalive request, which holds at most two keys.
 const STREAM_MESSAGE_BYTES_MAX: usize = 128 << 10;
@@ -45,7 +45,7 @@ pub(crate) async fn read_one(call: &Call, body: &mut Incoming) -> Result<Bytes> 
         matches!(call.format, Format::Grpc(_)).then_some::<DeclaredLength>(grpc::body_length);
     let body =
         (call.api.bodies).read_charged(body, call.expects_continue, Some(&call.record), length);
-    let body = body.await.map_err(|error| body_error(error, limit))?;
+    let body = body.await.map_err(|error| body_error(call, error, limit))?;
     if body.len() > INLINE_BYTES_MAX {
         authenticate(call).await?;
     }
@@ -140,10 +140,15 @@ fn decode_inline(format: Format, payload: &Payload) -> Option<Result<Bytes>> {
     }
 }
 
-fn body_error(error: BodyError, limit: usize) -> Status {
+fn body_error(call: &Call, error: BodyError, limit: usize) -> Status {
     match error {
         BodyError::TooLarge => error::oversized(None, limit),
-        BodyError::Busy => error::from_request(RequestError::Busy),
+        BodyError::Busy => {
+            // A call that could not wait behind a proxy gets its memory once the others have ended.
+            let would_block = call.record.update(|core, id| core.would_block(id));
+            let retry = would_block.then(|| failover::not_sent(call, &Refused.to_string()));
+            (retry.flatten()).unwrap_or_else(|| error::from_request(RequestError::Busy))
+        }
         BodyError::Slow | BodyError::Broken => Status::cancelled(error.to_string()),
     }
 }

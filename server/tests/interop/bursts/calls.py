@@ -155,6 +155,12 @@ async def large_values(client):
     await asyncio.gather(*(it.call(PUT, put(100_000)) for it in clients * 130))
 
 
+async def interleaved_values(client):
+    """The proxy interleaves these, and their copies exceed the smallest budget."""
+    for count, size in [(11, 1_000_000), (100, 1_000_000), (40, 1_400_000)]:
+        await asyncio.gather(*(client.call(PUT, put(size)) for _ in range(count)))
+
+
 async def many_connections(client):
     clients = [type(client)() for _ in range(20)]
     await asyncio.gather(*(it.call(PUT, put(2_000)) for it in clients * 1_000))

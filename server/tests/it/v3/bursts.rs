@@ -1,9 +1,12 @@
 //! Tests that a burst of calls on one connection waits, and does not fail.
 
+use std::future::poll_fn;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
+use prost::Message as _;
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::raw_http2::Connection;
@@ -70,6 +73,58 @@ async fn uploads_on_many_connections_wait_for_each_other() {
     join_all(callers.map(|it| put(it, "key", &value))).await;
     let stored = get(&clients[0], "key").await.expect("the key");
     assert_eq!(stored.version, 40 * 33);
+}
+
+/// Sends `count` puts of 1 MB as HAProxy does: a frame of each in turn, where one that lacks its
+/// window holds up all others. Returns how many are refused.
+async fn put_interleaved(address: SocketAddr, count: usize) -> usize {
+    let socket = TcpStream::connect(address).await.expect("a server");
+    let (mut client, connection) = h2::client::handshake(socket).await.expect("HTTP/2");
+    tokio::spawn(connection);
+    let message = put_request("key", &"x".repeat(1_000_000)).encode_to_vec();
+    let prefix = &(message.len() as u64).to_be_bytes()[3..];
+    let body = Bytes::from([prefix, &message].concat());
+    let mut start = |_| {
+        let request = http::Request::post("http://a/etcdserverpb.KV/Put");
+        let request = request.header("content-type", "application/grpc").body(());
+        let call = client.send_request(request.expect("a request"), false);
+        call.expect("a stream")
+    };
+    let (responses, mut streams): (Vec<_>, Vec<_>) = (0..count).map(&mut start).unzip();
+    for frame in body.chunks(16 << 10) {
+        'streams: for stream in &mut streams {
+            let mut rest = body.slice_ref(frame);
+            while !rest.is_empty() {
+                stream.reserve_capacity(rest.len());
+                // A refused stream is reset.
+                let Some(Ok(bytes)) = poll_fn(|context| stream.poll_capacity(context)).await else {
+                    continue 'streams;
+                };
+                let _ = stream.send_data(rest.split_to(bytes.min(rest.len())), false);
+            }
+        }
+    }
+    for stream in &mut streams {
+        let _ = stream.send_data(Bytes::new(), true);
+    }
+    let responses = join_all(responses).await.into_iter();
+    let codes =
+        responses.filter_map(|it| it.expect("a response").headers_mut().remove("grpc-status"));
+    codes.inspect(|code| assert_eq!(code, "8")).count()
+}
+
+#[tokio::test]
+async fn a_proxy_that_interleaves_uploads_gets_all_through_whose_bodies_fit() {
+    let member = Cluster::start(1, &["--client-memory-bytes=32MiB"]).await;
+    let (address, mut stored) = (member.addresses()[0], 0);
+    for (count, refusals) in [(24, 0..1), (40, 1..20)] {
+        let refused = timeout(TIMEOUT, put_interleaved(address, count)).await;
+        let refused = refused.expect("no deadlock");
+        assert!(refusals.contains(&refused), "{refused} of {count}");
+        stored += (count - refused) as i64;
+        let key = get(&connect(address), "key").await.expect("the key");
+        assert_eq!(key.version, stored);
+    }
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! The clients of a drill: their calls, their links, and the order in which they send.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use quorate_core::session::{AccountId, Allowance};
 use quorate_core::{Duration, Instant};
@@ -30,6 +31,12 @@ pub(super) struct Client {
     pub is_sequential: bool,
     /// Whether a frame for a shut window holds up all that follow it, as in some proxies.
     pub is_proxy: bool,
+    /// Whether its bodies exceed the budget, so that a proxy's calls are refused and repeated.
+    pub repeats_calls: bool,
+    /// Whether it sends the frames of its newest call first.
+    pub is_reversed: bool,
+    /// The ticks in which it does nothing, and answers no probe.
+    pub pause: Range<usize>,
     /// Some clients send the heads of all calls before the first body.
     pub starts_per_tick: usize,
     pub connection: Option<Connection>,
@@ -47,6 +54,7 @@ pub(super) struct Connection {
     /// The bytes of the bodies that have entered the backlog in this tick.
     pub early_bytes: usize,
     pub open: usize,
+    pub is_probed: bool,
     /// Since when a keepalive has waited for its turn on the link, under the connection's account.
     pub keepalive_since: Option<Instant>,
 }
@@ -71,6 +79,9 @@ impl Client {
             link_bytes,
             is_sequential: draw.percent(30),
             is_proxy: false,
+            repeats_calls: false,
+            is_reversed: false,
+            pause: 0..0,
             starts_per_tick: *draw.pick(&[500, usize::MAX]),
             connection: None,
             turns: Default::default(),
@@ -144,11 +155,24 @@ impl Scenario {
                 clients,
             };
         }
-        if draw.one_in(8) {
-            // The bodies exceed their windows. They fit the budget, but their copies do not.
-            let (bytes, count) = *draw.pick(&[(100_000, 500), (400_000, 120)]);
+        if draw.one_in(4) {
+            // The bodies exceed their windows, and their copies exceed the budget.
+            let (bytes, count) = *draw.pick(&[
+                (100_000, 500),
+                (400_000, 120),
+                (1_000_000, 11),
+                (1_000_000, 100),
+                (1_400_000, 40),
+                (1_400_000, 150),
+                (10_000_000, 6),
+            ]);
+            let is_proxy = draw.percent(80);
             clients.push(Client {
-                is_proxy: true,
+                is_proxy,
+                repeats_calls: is_proxy && bytes * count > 100_000_000,
+                is_reversed: is_proxy && draw.one_in(4),
+                // Without a proxy, the same silence must not get any call refused.
+                pause: if is_proxy { 0..0 } else { 3..18 },
                 ..Client::new(vec![Call::Put(bytes); count], 10 * FAST, draw)
             });
             return Self {

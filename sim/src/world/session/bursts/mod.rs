@@ -2,7 +2,8 @@
 //!
 //! It drives core's budget, flow control and write window with production's settings, as the
 //! server's HTTP/2 layer does. No call may be refused, evicted or timed out, all must end, and
-//! neither a bystander nor a keepalive may wait behind them.
+//! neither a bystander nor a keepalive may wait behind them. Only a proxy may get refusals, if it
+//! interleaves more bodies than the budget can hold.
 //!
 //! The drill has its own clock and no replica, for which so many writes would take too long. A
 //! queue stands for the log, and is checked against the replica's limits.
@@ -42,6 +43,8 @@ struct Drill {
     round_ticks: usize,
     clients: Vec<Client>,
     streams: BTreeMap<AccountId, Stream>,
+    /// The calls whose clients learn of a refusal at the end of the tick.
+    refused: Vec<AccountId>,
     /// The uncommitted writes, each with its size.
     log: VecDeque<(AccountId, usize)>,
     paused_at: Instant,
@@ -63,6 +66,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
         round_ticks: scenario.round_ticks,
         clients: scenario.clients,
         streams: BTreeMap::new(),
+        refused: Vec::new(),
         log: VecDeque::new(),
         paused_at: Instant::default(),
         watches: *draw.pick(&[0, 70]),
@@ -115,6 +119,9 @@ impl Drill {
         // Between turns the bystander would be idle, and could rightly be sent away.
         let others = (1 + tick % self.round_ticks..self.clients.len()).step_by(self.round_ticks);
         for client in [BYSTANDER].into_iter().chain(others) {
+            if self.clients[client].pause.contains(&tick) {
+                continue;
+            }
             self.start_calls(client)?;
             self.keep_alive(client)?;
             self.move_frames(client, Direction::Input)?;
@@ -135,6 +142,9 @@ impl Drill {
         let mut connection = connected.unwrap_or_else(|| self.connect(client));
         let (account, has_backlog) = (connection.account, !connection.backlog.is_empty());
         let allowance = self.admission.allowance(account, has_backlog);
+        if std::mem::replace(&mut connection.is_probed, allowance.is_probe_due) {
+            self.admission.on_probe_answered(self.now, account);
+        }
         if allowance.stream_bytes > connection.allowance.stream_bytes {
             self.reopen_windows(client);
         }
@@ -189,6 +199,7 @@ impl Drill {
             backlog: VecDeque::new(),
             early_bytes: 0,
             open: 0,
+            is_probed: false,
             keepalive_since: None,
         }
     }

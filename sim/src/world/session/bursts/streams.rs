@@ -1,7 +1,7 @@
 //! Takes each call of a drill through the stages that it has in the server.
 
 use quorate_core::session::{
-    AccountId, AdmissionOutput, Allowance, ChargeKind, Claim, Direction, QueuePlace, RATE_MIN,
+    AccountId, AdmissionOutput, ChargeKind, Claim, Direction, QueuePlace, RATE_MIN, SILENCE_MAX,
     WAIT_MAX, WriteWeight,
 };
 use quorate_core::{Config, Duration, Instant};
@@ -46,6 +46,8 @@ enum Stage {
     Length,
     BodyMemory,
     Body,
+    /// The copies that a body on a blocked connection gets once it has arrived.
+    CopyMemory,
     WriteWindow,
     Commit,
     ResponseMemory,
@@ -207,12 +209,19 @@ impl Drill {
         for output in self.admission.poll(self.now) {
             if let AdmissionOutput::Granted(id) = output {
                 self.on_granted(id)?;
+            } else if let AdmissionOutput::Refused(id) = output
+                && self.clients[self.streams[&id].client].repeats_calls
+            {
+                self.refused.push(id);
             } else {
                 let used = self.admission.used();
                 return ensure(false, "B15", &[], || {
                     format!("with {used} bytes in use, a burst causes {output:?}")
                 });
             }
+        }
+        for id in std::mem::take(&mut self.refused) {
+            self.repeat(id);
         }
         // The leader's limit is for the writes of all members, and keepalives need room too.
         let limits = Config::default();
@@ -235,7 +244,7 @@ impl Drill {
         for (&id, stream) in &mut self.streams {
             let waited = now.since(stream.since);
             let body_time = BODY_TIMEOUT + Duration::from_secs(stream.moved as u64 / RATE_MIN);
-            if stream.stage == Stage::Body && waited >= Allowance::BLOCKED_AFTER {
+            if matches!(stream.stage, Stage::Length | Stage::Body) && waited >= SILENCE_MAX {
                 admission.on_no_input(now, id);
             }
             let may_go_on = if stream.client == BYSTANDER && !self.is_overloaded {
@@ -268,6 +277,10 @@ impl Drill {
             return self.on_granted(id);
         }
         let place = self.admission.wait(self.now, id, kind, bytes, id).ok();
+        if place.is_none() && self.clients[self.streams[&id].client].repeats_calls {
+            self.refused.push(id);
+            return Ok(());
+        }
         let (used, stream) = (self.admission.used(), self.stream(id));
         stream.place = place;
         ensure(place.is_some(), "B15", &[], || {
@@ -292,6 +305,7 @@ impl Drill {
                 self.enter(id, Stage::Length);
                 self.read_body(id)?;
             }
+            (Call::Put(bytes), Stage::CopyMemory) => self.write(id, bytes),
             (Call::Put(_), _) => {
                 self.enter(id, Stage::Body);
                 self.read_body(id)?;
@@ -315,6 +329,8 @@ impl Drill {
         } else if moved < bytes {
             self.admission
                 .await_transfer(self.now, id, Direction::Input);
+        } else if let owed @ 1.. = self.admission.take_owed_bytes(id) {
+            self.charge(id, Stage::CopyMemory, (ChargeKind::Brief, owed))?;
         } else {
             self.write(id, bytes);
         }
@@ -348,6 +364,14 @@ impl Drill {
         self.log.push_back((id, self.streams[&id].call.bytes()));
     }
 
+    /// Ends a call that was refused. Its client starts it again in the next tick.
+    fn repeat(&mut self, id: AccountId) {
+        let Stream { client, call, .. } = self.streams[&id];
+        self.clients[client].turns[Direction::Input as usize].retain(|&it| it != id);
+        self.clients[client].queued.push_back(call);
+        self.close(id);
+    }
+
     fn close(&mut self, id: AccountId) {
         let stream = self.streams.remove(&id).expect("it is open");
         if let Some(claim) = &stream.claim {
@@ -363,7 +387,11 @@ impl Drill {
     }
 
     fn join_link(&mut self, id: AccountId, direction: Direction) {
-        self.clients[self.streams[&id].client].turns[direction as usize].push_back(id);
+        let client = &mut self.clients[self.streams[&id].client];
+        match client.is_reversed {
+            true => client.turns[direction as usize].push_front(id),
+            false => client.turns[direction as usize].push_back(id),
+        }
     }
 
     fn enter(&mut self, id: AccountId, stage: Stage) {
