@@ -7,7 +7,7 @@
 //! A proxy mixes the calls of many clients, so every header block is scanned. The scan reads only
 //! the lengths of other fields, and copies only a block that is incomplete or must change. It also
 //! counts the frames, for [`pacing`](super::pacing), and hides from h2 the acknowledgements of the
-//! settings that [`windows`](super::windows) has sent.
+//! settings that [`windows`](super::windows) has sent, and the [`bandwidth_ping`].
 
 use std::borrow::Cow;
 use std::io;
@@ -20,6 +20,7 @@ use httlib_huffman::DecoderSpeed;
 use http::uri::Authority;
 use tokio::io::{AsyncRead, ReadBuf};
 
+use super::bandwidth_ping::{self, BandwidthPing};
 use crate::parse_work;
 
 pub(super) const PREFACE_BYTES: usize = 24;
@@ -98,6 +99,7 @@ pub(super) struct Rewriter {
     has_first_ack: bool,
     /// The changes of the window that have not been acknowledged yet. h2 knows nothing of them.
     pub(super) awaited_acks: u64,
+    pub(super) ping: BandwidthPing,
     /// Whether a header block has passed that was too long to be held back.
     has_passed_long_block: bool,
     /// Input that is held back because it is incomplete: the start of a frame head or of a header
@@ -177,6 +179,13 @@ impl Rewriter {
             {
                 self.awaited_acks -= 1;
                 input.split_off(..FRAME_HEAD_BYTES)?;
+                return Some(IGNORED.to_vec().into());
+            }
+            if self.examined == 0
+                && bandwidth_ping::PING.starts_with(head)
+                && self.ping.intercept(input.first_chunk()?)
+            {
+                input.split_off(..bandwidth_ping::FRAME_BYTES)?;
                 return Some(IGNORED.to_vec().into());
             }
             let &[_, _, _, kind, flags, ..] = head;

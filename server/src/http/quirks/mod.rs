@@ -2,6 +2,7 @@
 
 pub(super) mod authority;
 mod backlog;
+mod bandwidth_ping;
 pub(crate) mod lenient;
 pub(super) mod pacing;
 pub(super) mod windows;

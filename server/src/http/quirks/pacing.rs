@@ -308,6 +308,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
         if is_large || state.batch.len() + length > batch_max {
             ready!(state.poll_write_batch(context))?;
         }
+        state.stream.rewriter.ping.on_output(length);
         if is_large {
             return Pin::new(state.socket()).poll_write_vectored(context, slices);
         }
@@ -337,6 +338,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = &mut *lock(&self.0);
         state.batch.extend(state.connection.0.windows.take());
+        state.batch.extend(state.stream.rewriter.ping.take_due());
         Poll::Ready(Ok(()))
     }
 
@@ -391,6 +393,31 @@ mod tests {
                 read.unwrap().unwrap();
             }
             assert_eq!(start.elapsed(), pause);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_bandwidth_ping_is_answered_only_after_much_output() {
+        use super::super::bandwidth_ping::PING;
+
+        let (mut client, server) = duplex(1 << 16);
+        let stream = PacedStream::new(server, &Connection::default());
+        let (mut h2, mut keepalive) = (stream.share(), PING);
+        keepalive[9..].fill(0);
+        let input = [&[0; 24][..], &PING, &keepalive].concat();
+        client.write_all(&input).await.unwrap();
+        // The preface, a frame that h2 ignores, and the other ping.
+        let mut seen = [0; 24 + 9 + 17];
+        let read = drive(&stream, h2.read_exact(&mut seen)).await;
+        assert!(read.unwrap().is_ok() && seen.ends_with(&keepalive));
+        for (bytes, extra) in [(5_000, 0), (5_000, PING.len()), (10_000, 0)] {
+            let write = async {
+                h2.write_all(&vec![0; bytes]).await.unwrap();
+                h2.flush().await.unwrap();
+            };
+            drive(&stream, write).await.unwrap();
+            let received = client.read(&mut [0; 1 << 14]).await.unwrap();
+            assert_eq!(received, bytes + extra);
         }
     }
 
