@@ -224,7 +224,10 @@ impl Replica {
                 from,
                 message: PeerMessage::Raft(message),
             } => self.on_message(now, from, message),
-            Input::Propose { request, command } => self.on_propose(now, request, command),
+            Input::Propose { request, command } => {
+                self.v3.keepalives.end_holds();
+                self.on_propose(now, request, command);
+            }
             Input::Read { request, query } => self.on_read(now, request, Read::V2(query)),
             Input::Call {
                 request,

@@ -172,6 +172,7 @@ marks! {
     SharedLeaseExpired Due "v3-shared-lease-expired" "a lease with several keys expires",
     OverdueLeaseRenewed Due "v3-overdue-lease-renewed" "a keepalive commits just before the expiry",
     KeepalivesBatched Due "v3-keepalives-batched" "one entry carries several keepalives",
+    KeepaliveHeld Due "v3-keepalive-held" "a routine keepalive waits for others to join it",
     WriteOnFullDisk Due "v3-write-on-full-disk" "a member with a full disk completes a write",
     PartlyApplied Due "v3-partly-applied" "a member pauses in the middle of an entry",
     V3BlackBox Due "v3-black-box" "the black-box checker of v3 checks a hundred responses",

@@ -160,6 +160,10 @@ impl Expiry {
         store.clock() + clock_lead_max(self.tick_min)
     }
 
+    pub(super) fn suspects_outage(&self, now: Instant) -> bool {
+        self.outages.is_suspected(now)
+    }
+
     /// Makes cluster time stop unless the store applies another entry soon, if anything has a TTL.
     ///
     /// The unapplied log counts too. Its TTLs may be committed and acknowledged, as after a restart

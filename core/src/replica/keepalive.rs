@@ -1,5 +1,9 @@
 //! Combines the keepalives that wait at this member into one log entry per user.
 //!
+//! An entry costs every member a sync, so a *routine* keepalive is *held* for others to join it. It
+//! is routine if its stream has been idle, and its leases are far from their deadlines. The
+//! response still follows the commit, and the TTL counts from the entry.
+//!
 //! A follower responds when it applies that entry, which a stalled disk can delay for long. The
 //! client may send its next keepalive only after the response, so the follower keeps renewing the
 //! lease through the leader until then. It looks for such *overdue* keepalives only if its policy
@@ -11,12 +15,23 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::slice;
 
+use super::expiry::tick_min;
 use super::v3::command;
 use super::{Impairment, Output, Replica, Reply, ReplyBody};
 use crate::ids::{Index, RequestId};
 use crate::protocol::{MessageBody, RequestError};
 use crate::store::v3::{Call, Request};
-use crate::time::{Duration, Instant};
+use crate::time::{ClusterTime, Duration, Instant};
+
+/// The longest that a keepalive is held. Go's client repeats an unanswered one after 500 ms.
+const HOLD_MAX: Duration = Duration::from_millis(250);
+
+/// A shorter hold would gain nothing over the wait behind a batch in flight.
+const HOLD_MIN: Duration = Duration::from_millis(10);
+
+/// A lease is near its deadline within this many of the shortest ticks. To outlast an outage, a
+/// renewal must start one and a half of them early (T11), and a hold is shorter than one more.
+const NEAR_TICKS: u32 = 3;
 
 /// A user, and the auth version under which its request was admitted.
 type Caller = (Option<String>, Option<Index>);
@@ -58,6 +73,8 @@ pub(super) struct Keepalives {
     proposed: BTreeMap<RequestId, Leases>,
     /// The total weight of `waiting` and `proposed`.
     count: usize,
+    /// The earliest end of a hold among those in `waiting`, unless one of them is not held.
+    held_until: Option<Instant>,
     /// When the next batch may be proposed, if one is still in flight.
     not_before: Instant,
     /// When to look for overdue batches, if there are any batches.
@@ -69,14 +86,20 @@ impl Keepalives {
         self.count
     }
 
-    /// When to propose the waiting keepalives, if any: at once, unless a batch is in flight.
+    /// When to propose the waiting keepalives, if any: at once, unless all of them are held or a
+    /// batch is in flight.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let due = if self.batches.is_empty() {
-            Instant::default()
-        } else {
-            self.not_before
-        };
-        (!self.waiting.is_empty()).then_some(due)
+        let behind_batch = (!self.batches.is_empty()).then_some(self.not_before);
+        (!self.waiting.is_empty()).then(|| self.held_until.or(behind_batch).unwrap_or_default())
+    }
+
+    pub(super) fn held_until(&self) -> Option<Instant> {
+        self.held_until.filter(|_| !self.waiting.is_empty())
+    }
+
+    /// Ends all holds. The keepalives can share the sync of a write that this member proposes.
+    pub(super) const fn end_holds(&mut self) {
+        self.held_until = None;
     }
 
     pub(super) fn next_check(&self) -> Option<Instant> {
@@ -116,12 +139,19 @@ impl Replica {
                     keepalives
                         .waiting
                         .insert(other, (batch.caller.clone(), leases));
+                    keepalives.held_until = None;
                 }
             }
         }
     }
 
-    pub(super) fn queue_keepalive(&mut self, request: RequestId, leases: Leases, caller: Caller) {
+    pub(super) fn queue_keepalive(
+        &mut self,
+        now: Instant,
+        request: RequestId,
+        leases: Leases,
+        caller: Caller,
+    ) {
         // Refuse only if this member cannot reach the leader or is corrupt. One that merely lags
         // can still renew leases through the leader.
         let is_futile = matches!(
@@ -133,6 +163,7 @@ impl Replica {
         } else {
             None
         };
+        let hold_end = self.hold_end(now, request, &leases);
         let keepalives = &mut self.v3.keepalives;
         if self.stopping {
             self.reply(request, Err(RequestError::Stopping));
@@ -141,9 +172,45 @@ impl Replica {
         } else if keepalives.len() >= self.config.reads_max {
             self.reply(request, Err(RequestError::Busy));
         } else {
+            // `None` is less than any time.
+            keepalives.held_until = match keepalives.waiting.is_empty() {
+                true => hold_end,
+                false => hold_end.min(keepalives.held_until),
+            };
             keepalives.count += leases.weight();
             keepalives.waiting.insert(request, (caller, leases));
         }
+    }
+
+    /// Until when a keepalive is held, if it is routine.
+    ///
+    /// A client may await each response, and then pause before it renews its next lease. Holding
+    /// one lease thus delays the others, whose deadlines this member cannot know. So a hold lasts
+    /// at most half as long as the stream was idle. A client that renews every lease within two
+    /// thirds of its TTL then keeps them all.
+    fn hold_end(&self, now: Instant, request: RequestId, leases: &Leases) -> Option<Instant> {
+        let idle = self.requests.stream_idle(request);
+        let periods = core::iter::successors(Some(HOLD_MAX), |&it| Some(it / 2));
+        let period = (periods.take_while(|&it| it >= HOLD_MIN)).find(|&it| it <= idle / 2)?;
+        // A member that lacks entries, or has applied none for a tick, may underestimate cluster
+        // time, and so how near a deadline is.
+        let is_current = self.raft.leader().is_some()
+            && self.impairment().is_none()
+            && self.raft.leader_committed() <= Some(self.raft.last().index)
+            && !self.expiry.suspects_outage(now);
+        let (time, near) = (
+            self.raft.cluster_time(now),
+            tick_min(&self.config) * NEAR_TICKS,
+        );
+        let is_far = |&id: &i64| {
+            let lease = self.store.v3_lease(id);
+            lease.is_some_and(|it| it.deadline.since(time) >= near.max(it.granted / 2))
+        };
+        // Holds end at multiples of their period in cluster time, and so together on all members.
+        let elapsed = time.since(ClusterTime::ZERO).as_nanos() % period.as_nanos();
+        let multiple = time + (period - Duration::from_nanos(elapsed.try_into().ok()?));
+        let end = self.raft.reaches(multiple).min(now + period);
+        (is_current && leases.ids().iter().all(is_far)).then_some(end)
     }
 
     /// Proposes the waiting keepalives if they are due, and returns whether they were.

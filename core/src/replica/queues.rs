@@ -4,6 +4,7 @@
 use super::Replica;
 use crate::ids::LogId;
 use crate::raft::Throttle;
+use crate::time::Instant;
 
 /// A member's queue sizes at one moment. The simulator compares them with the limits in
 /// [`Config`](crate::Config), to check that queues are bounded (property B1) and that only excess
@@ -46,6 +47,8 @@ pub struct Holdings {
     pub write_cost: u64,
     /// Pending keepalives.
     pub keepalives: usize,
+    /// Until when the keepalives that are not proposed yet wait for others to join them.
+    pub keepalives_held_until: Option<Instant>,
     /// Pending membership changes.
     pub membership_changes: usize,
     /// Views of the keys at a fixed revision, cached for the next page of a paged read.
@@ -69,6 +72,7 @@ impl Replica {
             quota_bytes: self.requests.reserved().live,
             write_cost: self.budget.cost_in_flight,
             keepalives: self.v3.keepalives.len(),
+            keepalives_held_until: self.v3.keepalives.held_until(),
             membership_changes: self.member_requests.len(),
             cached_views: self.v3.views.len(),
             full_disk_bytes: self.raft.used_full_disk_allowance(),

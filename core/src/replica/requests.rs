@@ -11,7 +11,7 @@ use crate::protocol::Failover;
 use crate::queue_map::QueueMap;
 use crate::store::Command;
 use crate::store::Size;
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 
 /// What a driver knows about the client behind a request or a watch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,6 +21,9 @@ pub struct RequestOptions {
     /// When the client gives up. From then on, this member neither appends nor forwards the write.
     /// A copy that it has already sent can still commit.
     pub deadline: Option<Instant>,
+    /// For a keepalive, the time since its stream's last response. The member may delay the
+    /// keepalive by half of that and at most 250 ms, so that it shares a log entry with others.
+    pub stream_idle: Duration,
 }
 
 #[derive(Clone, Debug)]
@@ -76,6 +79,11 @@ impl Requests {
     pub(super) fn failover(&self, request: RequestId) -> Failover {
         let record = self.records.get(request);
         record.map(|it| it.options.failover).unwrap_or_default()
+    }
+
+    pub(super) fn stream_idle(&self, request: RequestId) -> Duration {
+        let record = self.records.get(request);
+        record.map(|it| it.options.stream_idle).unwrap_or_default()
     }
 
     pub(super) fn is_overdue(&self, now: Instant, request: RequestId) -> bool {

@@ -60,13 +60,14 @@ impl Replica {
             *ttl = (*ttl).max(i64::try_from(shortest).unwrap_or(i64::MAX));
         }
         if let Request::KeepAlive(id) = call.request {
-            self.queue_keepalive(request, Leases::One(id), (call.user, admitted));
+            self.queue_keepalive(now, request, Leases::One(id), (call.user, admitted));
         } else if let Request::Renew(ids) = call.request {
-            self.queue_keepalive(request, Leases::Many(ids), (call.user, admitted));
+            self.queue_keepalive(now, request, Leases::Many(ids), (call.user, admitted));
         } else if call.user.is_some() && !call.request.conditional_leases().is_empty() {
             let call = Box::new(call);
             self.on_read(now, request, Read::LeaseCheck { call, admitted });
         } else if call.request.is_write() {
+            self.v3.keepalives.end_holds();
             self.on_propose(now, request, command(call, admitted));
         } else {
             let call = Box::new(call);

@@ -243,6 +243,7 @@ impl Driver {
         let options = RequestOptions {
             failover: mail.failover(),
             deadline: mail.deadline().map(|it| self.clock.instant(it)),
+            stream_idle: mail.stream_idle(),
         };
         let input = match mail {
             Mail::Propose { command, reply, .. } => Input::Propose {

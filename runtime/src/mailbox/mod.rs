@@ -170,6 +170,14 @@ impl Mail {
         }
     }
 
+    pub(crate) const fn stream_idle(&self) -> Duration {
+        if let Self::V3(v3::V3Mail::Call { stream_idle, .. }) = self {
+            *stream_idle
+        } else {
+            Duration::ZERO
+        }
+    }
+
     pub(crate) fn payload_bytes(&self) -> usize {
         if let Self::Propose { command, .. } = self {
             command.weight()

@@ -49,6 +49,7 @@ pub(crate) enum V3Mail {
         reply: V3Reply,
         failover: Failover,
         deadline: Option<std::time::Instant>,
+        stream_idle: std::time::Duration,
     },
     Cache(Box<View>),
     /// Opens the watch stream with this ID. Flow control in its watches bounds the channel.

@@ -13,7 +13,7 @@ pub(crate) mod v3;
 pub(crate) mod watch_stream;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quorate_core::membership::Membership;
 use quorate_core::raft::Entry;
@@ -38,6 +38,7 @@ pub struct Node {
     shared: Arc<Shared>,
     failover: Failover,
     deadline: Option<Instant>,
+    stream_idle: Duration,
 }
 
 impl Node {
@@ -46,6 +47,7 @@ impl Node {
             shared,
             failover: Failover::default(),
             deadline: None,
+            stream_idle: Duration::ZERO,
         }
     }
 

@@ -1,7 +1,9 @@
 //! The forms of reads and watches that only the server needs, to limit its clients.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use quorate_core::replica::ReplyBody;
 use quorate_core::store::v3::Call;
@@ -39,6 +41,16 @@ impl Node {
     #[must_use]
     pub fn with_deadline(self, deadline: Option<Instant>) -> Self {
         Self { deadline, ..self }
+    }
+
+    /// Returns a handle for the keepalives of a stream whose last response was `stream_idle` ago.
+    /// The member may delay them by a part of that time, so that they share a log entry.
+    #[must_use]
+    pub fn with_stream_idle(&self, stream_idle: Duration) -> Self {
+        Self {
+            stream_idle,
+            ..self.clone()
+        }
     }
 
     /// Like [`Node::read`], but returns a directory's children as an iterator over a snapshot,

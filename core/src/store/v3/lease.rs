@@ -191,6 +191,10 @@ impl Store {
         self.keyspace.leases.rows.len()
     }
 
+    pub(crate) fn v3_lease(&self, id: i64) -> Option<Lease> {
+        self.keyspace.leases.get(id).map(SharedLease::to_v2)
+    }
+
     /// Counts of v3 lease operations since this member started.
     #[must_use]
     pub const fn lease_stats(&self) -> LeaseStats {

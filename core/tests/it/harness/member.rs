@@ -104,6 +104,8 @@ pub(crate) struct Member {
     pub(crate) failover: Failover,
     /// The deadline of the requests that follow.
     pub(crate) client_deadline: Option<Instant>,
+    /// For how long the streams of the keepalives that follow have been idle.
+    pub(crate) stream_idle: Duration,
     pub(crate) write_completion: Completion,
     pub(crate) checkpoint_completion: Completion,
     /// The options for the next restart.
@@ -145,6 +147,7 @@ impl Member {
             outputs: Outputs::default(),
             failover: Failover::default(),
             client_deadline: None,
+            stream_idle: Duration::ZERO,
             write_completion: Completion::Immediate,
             checkpoint_completion: Completion::Immediate,
             options,
@@ -182,6 +185,7 @@ impl Member {
         let options = RequestOptions {
             failover: self.failover,
             deadline: self.client_deadline,
+            stream_idle: self.stream_idle,
         };
         (self.driver.replica).handle_input_for(self.now, input, options);
     }

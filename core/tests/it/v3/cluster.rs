@@ -134,6 +134,79 @@ fn a_keepalive_waits_at_most_ten_milliseconds_behind_a_batch() {
 }
 
 #[test]
+fn routine_keepalives_of_all_members_are_proposed_together() {
+    let mut cluster = Cluster::new(3);
+    let members @ [leader, ..] = cluster.leader_first::<3>();
+    cluster.grant(leader, 1, 60);
+    cluster.run_for(millis(200));
+    let start = cluster.replica(leader).raft().last().index;
+    let mut requests = Vec::new();
+    for _ in 0..50 {
+        for member in members {
+            cluster.member(member).stream_idle = Duration::from_secs(20);
+            requests.push(cluster.submit_v3(member, Request::KeepAlive(1)));
+        }
+        cluster.run_for(millis(20));
+    }
+    for request in requests {
+        let renewed = cluster.v3_result(request);
+        assert_eq!(renewed, Ok(Reply::Lease { id: 1, ttl: 60 }));
+    }
+    let entries = cluster.replica(leader).raft().last().index.0 - start.0;
+    assert!(entries <= 3 * 5, "{entries} entries in a second");
+}
+
+#[test]
+fn only_a_routine_keepalive_is_held_and_no_longer_than_its_stream_allows() {
+    // The TTL, its age and the stream's idle time, and the longest hold in milliseconds.
+    for (ttl, age, idle, expected) in [
+        (60, 20_000, 20_000, 250),
+        (60, 20_000, 499, 125),
+        (60, 20_000, 100, 31),
+        (60, 20_000, 30, 0),
+        (60, 30_100, 20_000, 0),
+        (5, 1_700, 1_700, 250),
+        (5, 2_100, 1_700, 0),
+        (2, 700, 700, 0),
+    ] {
+        let mut cluster = Cluster::new(1);
+        let [leader] = cluster.leader_first();
+        cluster.grant(leader, 1, ttl);
+        cluster.run_for(millis(age));
+        let member = cluster.member(leader);
+        member.stream_idle = millis(idle);
+        let holds = (0..250).map(|_| {
+            let request = member.call(Request::KeepAlive(1));
+            let until = member.replica.holdings().keepalives_held_until;
+            member.input(Input::Cancel { request });
+            let hold = until.map_or(Duration::ZERO, |it| it.since(member.now));
+            member.advance_clock(millis(1));
+            hold
+        });
+        let longest = holds.max().unwrap();
+        let is_expected = longest.abs_diff(millis(expected)) < millis(1);
+        assert!(is_expected, "{longest:?} for {:?}", (ttl, age, idle));
+    }
+}
+
+#[test]
+fn a_write_or_an_urgent_keepalive_ends_a_hold() {
+    for next in [Request::Kv(put("a", "")), Request::KeepAlive(2)] {
+        let mut cluster = Cluster::new(1);
+        let [leader] = cluster.leader_first();
+        cluster.grant(leader, 1, 60);
+        let member = cluster.member(leader);
+        member.stream_idle = Duration::from_secs(20);
+        member.call(Request::KeepAlive(1));
+        member.poll();
+        assert_eq!(member.replica.holdings().keepalives, 1);
+        member.call(next);
+        member.poll();
+        assert_eq!(member.replica.holdings().keepalives, 0);
+    }
+}
+
+#[test]
 fn a_cancelled_keepalive_does_not_fail_the_others_in_its_batch() {
     let mut cluster = Cluster::new(3);
     let [leader, follower, _] = cluster.leader_first();

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::task::{Poll, ready};
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, FuturesOrdered};
@@ -60,6 +61,7 @@ pub(crate) fn keep_alive(
     let mut groups = FuturesOrdered::new();
     let mut finished: Option<Responses> = None;
     let mut waiting = 0;
+    let mut responded_at: Option<Instant> = None;
     stream::poll_fn(move |context| {
         loop {
             if let Some(response) = finished.as_mut().and_then(|it| it.messages.next()) {
@@ -74,12 +76,15 @@ pub(crate) fn keep_alive(
                 waiting += 1;
             }
             if !group.is_empty() {
-                groups.push_back(respond(Arc::clone(&call), group));
+                // An urgent keepalive may be behind a full group, so that must not be held.
+                let idle = responded_at.filter(|_| waiting < KEEPALIVES_MAX);
+                let idle = idle.map_or(Duration::ZERO, |it| it.elapsed());
+                groups.push_back(respond(Arc::clone(&call), group, idle));
             }
             match ready!(groups.poll_next_unpin(context)) {
                 Some(responses) => {
                     waiting -= responses.messages.len();
-                    finished = Some(responses);
+                    (finished, responded_at) = (Some(responses), Some(Instant::now()));
                 }
                 None if requests.is_done() => return Poll::Ready(None),
                 None => return Poll::Pending,
@@ -95,8 +100,9 @@ struct Responses {
     _charge: Charge,
 }
 
-/// Renews a group of keepalives, each a lease ID or the error from reading its request.
-async fn respond(call: Arc<Call>, group: Vec<Result<i64>>) -> Responses {
+/// Renews a group of keepalives, each a lease ID or the error from reading its request. Their
+/// stream has been `idle` since its last response.
+async fn respond(call: Arc<Call>, group: Vec<Result<i64>>, idle: Duration) -> Responses {
     let _charge = call.record.charge(group.len() * KEEPALIVE_BYTES);
     call.record.facts(|facts| {
         facts.counts.calls += group.len() as u64;
@@ -105,7 +111,7 @@ async fn respond(call: Arc<Call>, group: Vec<Result<i64>>) -> Responses {
     // An invalid request ends the stream, so later ones must have no effect.
     let ids = Vec::from_iter(group.iter().map_while(|it| it.as_ref().ok().copied()));
     let renewal = Renewal::new(ids.clone());
-    let renewed = renew(&call, &renewal).await;
+    let renewed = renew(&call, &renewal, idle).await;
     if let Ok((_, ttls)) = &renewed {
         let is_renewed = |&id: &i64| matches!(renewal.result_of(id, ttls), Some(Ok(1..)));
         count_as_held(&call, ids.into_iter().filter(is_renewed));
@@ -128,15 +134,20 @@ async fn respond(call: Arc<Call>, group: Vec<Result<i64>>) -> Responses {
     }
 }
 
-async fn renew(call: &Call, renewal: &Renewal) -> Result<(V3Header, Vec<Result<i64, Error>>)> {
+async fn renew(
+    call: &Call,
+    renewal: &Renewal,
+    idle: Duration,
+) -> Result<(V3Header, Vec<Result<i64, Error>>)> {
     // A client that only sends keepalives must not lose its login to the idle timeout.
     call.renew_token()?;
     if renewal.is_empty() {
         return Ok(Default::default());
     }
+    let node = call.node.with_stream_idle(idle);
     let submit = |permit: Permit| {
         let (request, admitted) = permit.into_call(renewal.request());
-        call.node.v3(request, admitted)
+        node.v3(request, admitted)
     };
     let need = Renewal::NEED;
     let response = loop {

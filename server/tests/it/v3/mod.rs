@@ -11,6 +11,7 @@ mod flags;
 mod floods;
 mod gateway;
 mod jwt;
+mod keepalives;
 mod kv;
 mod locks;
 mod logins;

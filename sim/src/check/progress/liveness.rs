@@ -108,6 +108,14 @@ pub(crate) fn check_served(
     })
 }
 
+/// V3: a keepalive is held for at most 250 ms, and half as long as its stream was `idle`.
+pub(crate) fn check_hold(node_index: usize, hold: Duration, idle: Duration) -> Verdict {
+    let hold_max = (idle / 2).min(Duration::from_millis(250));
+    ensure(hold <= hold_max, "V3", &[node_index], || {
+        format!("n{node_index} holds a keepalive for {hold:?}, after {idle:?} without one")
+    })
+}
+
 /// V3: in an idle cluster, a probe takes at most `limit`, the time for messages and syncs. A slower
 /// one must have waited for a timer.
 pub(crate) fn check_idle_latency(probe: u64, took: Duration, limit: Duration) -> Verdict {

@@ -12,6 +12,7 @@ use quorate_core::{EndReason, RequestId, V2Index, WatchId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::check::model::V3Response;
+use crate::check::progress::liveness;
 use crate::check::progress::service::{self, Position};
 use crate::check::v3::request::Access;
 use crate::check::{Verdict, Violation, failover_of};
@@ -28,6 +29,15 @@ use crate::world::storage::Evaluated;
 
 /// Converts a watcher's credit from events to bytes.
 const EVENT_BYTES: u32 = 250;
+
+/// For how long the stream of a keepalive has been idle. The ID selects it, which needs no draw.
+const fn stream_idle(request: RequestId) -> Duration {
+    Duration::from_millis(match request.0 % 5 {
+        0 => 0,
+        1 => 100,
+        _ => 2_000,
+    })
+}
 
 impl Simulation {
     pub(in crate::world) fn submit_v3(
@@ -66,8 +76,20 @@ impl Simulation {
             call,
             admitted,
         };
-        let failover = failover_of(request.0);
-        replica.handle_input_for(local, input, RequestOptions { failover, deadline });
+        let options = RequestOptions {
+            failover: failover_of(request.0),
+            deadline,
+            stream_idle: stream_idle(request),
+        };
+        let keepalives = replica.holdings().keepalives;
+        replica.handle_input_for(local, input, options);
+        let holdings = replica.holdings();
+        if let Some(until) = holdings.keepalives_held_until
+            && holdings.keepalives > keepalives
+        {
+            self.checks.cover_if(true, Mark::KeepaliveHeld);
+            liveness::check_hold(node_index, until.since(local), options.stream_idle)?;
+        }
         self.request_poll(node_index)
     }
 

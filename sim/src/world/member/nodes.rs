@@ -133,7 +133,7 @@ impl Nodes {
         checks.before_input(ctx.now, node_index, &input, &process.replica);
         let options = RequestOptions {
             failover: failover_of_input(&input),
-            deadline: None,
+            ..RequestOptions::default()
         };
         process.replica.handle_input_for(local, input, options);
     }
