@@ -63,9 +63,18 @@ impl<T> Inbox<T> {
     /// A reader that is a task wakes only after the caller's thread has run its other ready tasks.
     /// Their requests then form one batch, and so share one sync and one message to each peer.
     pub(crate) fn offer(&self, item: T, bytes: usize) -> Result<(), Refused> {
+        self.add_to_batch(item, bytes, self.limit)
+    }
+
+    /// Like [`Self::send`], but wakes the reader as late as [`Self::offer`] does.
+    pub(crate) fn post(&self, item: T) -> Result<(), Refused> {
+        self.add_to_batch(item, 0, usize::MAX)
+    }
+
+    fn add_to_batch(&self, item: T, bytes: usize, limit: usize) -> Result<(), Refused> {
         // Clone the waker instead of taking it. A later `send` can then wake the reader at once,
         // even while this thread is too busy for the deferred wake-up.
-        let waker = self.add(item, bytes, self.limit, |waker| waker.clone())?;
+        let waker = self.add(item, bytes, limit, |waker| waker.clone())?;
         if let Some(waker) = waker {
             // `yield_now` hands the waker to the scheduler, or wakes it at once outside of one.
             let _ = pin!(yield_now()).poll(&mut Context::from_waker(&waker));

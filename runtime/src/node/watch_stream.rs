@@ -140,7 +140,7 @@ impl WatchChannel {
 
     fn post(&self, mail: V3Mail) {
         // A driver that has stopped has also closed the queue of updates.
-        let _ = self.node.shared.inbox.send(Mail::V3(mail));
+        let _ = self.node.shared.inbox.post(Mail::V3(mail));
     }
 
     fn open_watch(
