@@ -10,6 +10,7 @@ pub use crate::node::backup::LogPage;
 pub use crate::node::history::{History, UnknownRevision};
 pub use crate::node::watch_stream::WatchChannel;
 pub use crate::status::diagnostics::{Diagnostics, DiskStatus, PeerStatus, PurgeStatus};
+pub use crate::status::progress::Progress;
 pub use crate::storage::backup_ages::BackupKind;
 pub use crate::storage::directory::contents::{is_in_use, is_replaced, member_in};
 pub use crate::storage::directory::disk_id;

@@ -246,6 +246,8 @@ fn member_main(
         auth: ArcSwap::new(Arc::clone(recovered.opening.store.auth())),
         recovered_auth: ArcSwapOption::from_pointee(recovered_auth),
         membership: ArcSwap::from_pointee(recovered.membership.clone()),
+        member_attributes: ArcSwap::from_pointee(recovered.opening.store.members().clone()),
+        progress: Default::default(),
         member_changes,
         is_removed: false.into(),
         successor: OnceLock::new(),

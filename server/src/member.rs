@@ -8,7 +8,6 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue};
 use quorate_core::session::Need;
 use quorate_runtime::Node;
-use quorate_runtime::internal::Diagnostics;
 
 use crate::admission::Record;
 use crate::auth::authorize::{Authorizer, Denied, Permit};
@@ -148,6 +147,7 @@ impl Member {
 }
 
 /// Whether this member lists the alarm `NOSPACE`.
-pub(crate) fn is_out_of_space(node: &Node, diagnostics: &Diagnostics) -> bool {
-    diagnostics.disk.is_full || diagnostics.is_quorum_full || node.is_quota_exceeded()
+pub(crate) fn is_out_of_space(node: &Node) -> bool {
+    let is_quorum_full = node.progress().is_ok_and(|it| it.is_quorum_full);
+    node.is_disk_full() || is_quorum_full || node.is_quota_exceeded()
 }

@@ -38,10 +38,12 @@ use crate::mailbox::{Mail, Shared};
 use crate::metrics::gauge;
 use crate::snapshot::Snapshots;
 use crate::status::diagnostics::Diagnostics;
+use crate::status::progress::Progress;
 use crate::status::traffic::Traffic;
 use crate::status::view::View;
 use crate::transport::Arrival;
 use crate::util::clock::Clock;
+use crate::util::lock;
 use crate::workers::Workers;
 use elections::Elections;
 pub(crate) use event_loop::Stopped;
@@ -67,6 +69,7 @@ pub(crate) struct Driver {
     /// The values in `shared`, which take longer to load from there than to compare.
     published_auth: Arc<Auth>,
     published_membership: Arc<Membership>,
+    published_progress: Progress,
     workers: Workers,
     pending: PendingRequests,
     streams: WatchStreams,
@@ -143,6 +146,7 @@ impl Driver {
             diagnostics_requests: Vec::new(),
             published_auth: shared.auth.load_full(),
             published_membership: shared.membership.load_full(),
+            published_progress: Progress::default(),
             shared,
             workers,
             checkpoint: None,
@@ -153,6 +157,7 @@ impl Driver {
             stop: None,
         };
         driver.follow_membership(clock.now());
+        driver.publish_progress();
         driver.report_row_bytes();
         driver
     }
@@ -455,6 +460,7 @@ impl Driver {
             let output = self.replica.poll_output(now);
             self.publish_auth();
             self.publish_v3_header();
+            self.publish_progress();
             self.follow_membership(now);
             let Some(output) = output else {
                 return false;
@@ -481,6 +487,23 @@ impl Driver {
             && recovered.is_settled(self.replica.store().applied())
         {
             self.shared.recovered_auth.store(None);
+        }
+    }
+
+    /// Runs before each output, so that no status is older than a response already sent.
+    fn publish_progress(&mut self) {
+        let progress = Progress::of(&self.replica);
+        if progress == self.published_progress {
+            return;
+        }
+        self.published_progress = progress;
+        *lock(&self.shared.progress) = progress;
+        let (members, published) = (
+            self.replica.store().members(),
+            &self.shared.member_attributes,
+        );
+        if **published.load() != *members {
+            published.store(Arc::new(members.clone()));
         }
     }
 

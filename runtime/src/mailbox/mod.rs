@@ -11,16 +11,17 @@ pub(crate) mod unread;
 pub(crate) mod v3;
 pub(crate) mod watcher;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::hash_check::Alarm;
 use quorate_core::membership::{Membership, MembershipChange};
 use quorate_core::replica::Impairment;
 use quorate_core::replica::{self, Input, ReplyBody};
-use quorate_core::store::{Auth, Command, Filter, Header, Listing, Query, Response};
+use quorate_core::store::{Auth, Command, Filter, Header, Listing, Member, Query, Response};
 use quorate_core::{BootstrapRecord, Duration, Failover, NodeId, RequestError, V2Index, WatchId};
 use quorate_storage::replaced::Successor;
 use quorate_storage::snapshot::SnapshotSource;
@@ -29,6 +30,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::error::StopError;
 use crate::metrics::Metrics;
 use crate::status::diagnostics::Diagnostics;
+use crate::status::progress::Progress;
 use crate::status::view::View;
 use crate::storage::backup_ages::BackupAges;
 use crate::storage::directory::wal_dir::MisplacedLog;
@@ -50,6 +52,8 @@ pub(crate) struct Shared {
     /// `auth` has caught up with them.
     pub(crate) recovered_auth: ArcSwapOption<RecoveredAuth>,
     pub(crate) membership: ArcSwap<Membership>,
+    pub(crate) member_attributes: ArcSwap<BTreeMap<NodeId, Arc<Member>>>,
+    pub(crate) progress: Mutex<Progress>,
     pub(crate) member_changes: watch::Receiver<()>,
     pub(crate) is_removed: AtomicBool,
     /// Set once another cluster has replaced this one, which stops the member.

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use quorate_core::replica::ReplyBody;
 use quorate_core::store::v3::Call;
 use quorate_core::store::{
-    Body, ColdKey, Consistency, Filter, Header, Path, Query, Response, Snapshot, Store, Tree,
+    Body, ColdKey, Consistency, Filter, Header, Member, Path, Query, Response, Snapshot, Store,
+    Tree,
 };
-use quorate_core::{Failover, Index, RequestError, V2Index};
+use quorate_core::{Failover, Index, NodeId, RequestError, V2Index};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -22,7 +23,9 @@ use super::{Node, WatchError};
 use crate::mailbox::v3::{QUEUED_SCANS_MAX, V3Header};
 use crate::mailbox::watcher::Watcher;
 use crate::mailbox::{LazyRead, Mail, Reply};
+use crate::status::progress::Progress;
 use crate::util::fair_semaphore::Owner;
+use crate::util::lock;
 
 #[doc(hidden)]
 impl Node {
@@ -178,6 +181,29 @@ impl Node {
     #[must_use]
     pub fn v3_header(&self) -> V3Header {
         self.shared.v3.header()
+    }
+
+    /// This member's place in the log, as of its last response. It needs no turn of the driver.
+    ///
+    /// # Errors
+    /// [`RequestError::Stopping`] once the member has stopped.
+    pub fn progress(&self) -> Result<Progress, RequestError> {
+        if self.shared.inbox.is_closed() {
+            return Err(RequestError::Stopping);
+        }
+        Ok(*lock(&self.shared.progress))
+    }
+
+    /// The attributes that each member has published, by ID.
+    #[must_use]
+    pub fn member_attributes(&self) -> Arc<BTreeMap<NodeId, Arc<Member>>> {
+        self.shared.member_attributes.load_full()
+    }
+
+    /// Whether this member's disk is full, so that writes are refused.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        self.shared.storage.is_full.load(Relaxed)
     }
 
     /// Runs large `work` on a blocking thread, in turn with the large reads and other work of all

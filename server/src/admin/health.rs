@@ -74,10 +74,7 @@ pub(crate) async fn serve_health(member: &Member, method: &Method, query: &str) 
 
 /// Whether no alarm is listed and a read succeeds in time. As in etcd, the JSON is labeled as text.
 async fn check_health(node: &Node, query: &str) -> Reply {
-    if !has_parameter(Some(query), "exclude", "NOSPACE")
-        && let Ok(Ok(diagnostics)) = tokio::time::timeout(CHECK_TIMEOUT, node.diagnostics()).await
-        && is_out_of_space(node, &diagnostics)
-    {
+    if !has_parameter(Some(query), "exclude", "NOSPACE") && is_out_of_space(node) {
         return unhealthy("ALARM NOSPACE");
     }
     // `serializable=true` is used as a liveness probe, whose failure restarts the member. That
@@ -148,8 +145,7 @@ async fn check_ready(node: &Node, head: &Parts, which: &[u8], withheld: Option<S
         let check = Check::new("non_learner", is_learner.then_some("not a voter"));
         return report("readyz", head, which, &[check]);
     }
-    let diagnostics = tokio::time::timeout(CHECK_TIMEOUT, node.diagnostics()).await;
-    let is_quorum_full = matches!(diagnostics, Ok(Ok(found)) if found.is_quorum_full);
+    let is_quorum_full = node.progress().is_ok_and(|it| it.is_quorum_full);
     // Skip the read unless its check is wanted. Without a quorum it takes a full second, which is
     // the default timeout of a Kubernetes probe.
     let unreadable = if !is_selected("read", which) || is_excluded("read", head) {

@@ -5,7 +5,7 @@ use quorate_core::membership::{MembershipChange, MembershipError};
 use quorate_core::store::Refusal;
 use quorate_core::{NodeId, RequestError};
 use quorate_proto as pb;
-use quorate_runtime::{Node, View};
+use quorate_runtime::Node;
 use tonic::{Code, Result, Status};
 use tracing::warn;
 
@@ -21,7 +21,7 @@ pub(crate) async fn list(
         node.catch_up().await.map_err(from_request)?;
     }
     call.caller.admit_identified(node).await?;
-    let members = members(node, &node.view().await.map_err(from_request)?);
+    let members = members(node);
     let header = call.local_header();
     Ok(pb::MemberListResponse { header, members })
 }
@@ -34,7 +34,7 @@ pub(crate) async fn add(
     call.authorize_root_with_quorum().await?;
     let added = node.add_member(urls, request.is_learner).await;
     let id = added.map_err(from_change)?;
-    let members = members(node, &node.view().await.map_err(from_request)?);
+    let members = members(node);
     Ok(pb::MemberAddResponse {
         header: call.local_header(),
         member: members.iter().find(|member| member.id == id.0).cloned(),
@@ -66,17 +66,15 @@ type Changed = Result<pb::MemberListResponse>;
 async fn change(call: &Call, change: MembershipChange) -> Changed {
     let node = &call.node;
     call.authorize_root_with_quorum().await?;
-    // Read the names first, because a member stops when it removes itself.
-    let view = node.view().await.map_err(from_request)?;
     node.change_membership(change).await.map_err(from_change)?;
-    let (header, members) = (call.local_header(), members(node, &view));
+    let (header, members) = (call.local_header(), members(node));
     Ok(pb::MemberListResponse { header, members })
 }
 
-fn members(node: &Node, view: &View) -> Vec<pb::Member> {
-    let membership = node.membership();
+fn members(node: &Node) -> Vec<pb::Member> {
+    let (membership, attributes) = (node.membership(), node.member_attributes());
     let members = membership.members().iter().map(|(id, info)| {
-        let published = view.members.get(id);
+        let published = attributes.get(id);
         // A member that is added as a voter starts as a learner, and is promoted automatically.
         // Until it has started, it is listed as a voter, as etcd would list it.
         let is_unstarted_voter = info.auto_promote && info.identity.is_none();

@@ -12,7 +12,7 @@ use quorate_core::{NodeId, RequestError};
 use quorate_proto as pb;
 use quorate_proto::alarm_request::AlarmAction;
 use quorate_runtime::Node;
-use quorate_runtime::internal::{DefragmentError, Diagnostics};
+use quorate_runtime::internal::DefragmentError;
 use tokio::time::timeout;
 use tonic::{Code, Result, Status};
 use tracing::warn;
@@ -33,13 +33,12 @@ const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::StatusResponse> {
     let node = &call.node;
     call.caller.admit_identified(node).await?;
-    let raft = node.view().await.map_err(from_request)?.status;
-    let diagnostics = node.diagnostics().await.map_err(from_request)?;
+    let raft = node.progress().map_err(from_request)?;
     let mut errors = Vec::new();
     if raft.leader.is_none() {
         errors.push("etcdserver: no leader".to_owned());
     }
-    for alarm in alarms(node, &diagnostics) {
+    for alarm in alarms(node) {
         let (member, kind) = (alarm.member_id, alarm.alarm().as_str_name());
         errors.push(format!("memberID:{member} alarm:{kind} "));
     }
@@ -56,9 +55,9 @@ pub(crate) async fn status(call: &Call, _: pb::StatusRequest) -> Result<pb::Stat
         leader: raft.leader.map_or(0, |leader| leader.0),
         raft_index: raft.committed.0,
         raft_term: raft.term.0,
-        raft_applied_index: raft.applied.index.0,
+        raft_applied_index: raft.applied.0,
         errors,
-        is_learner: diagnostics.membership.is_learner(raft.id),
+        is_learner: node.membership().is_learner(node.id()),
         storage_version: Versions::of(reported).cluster.to_owned(),
         db_size_quota: i64::try_from(quota).unwrap_or(i64::MAX),
         downgrade_info: Some(pb::DowngradeInfo::default()),
@@ -75,8 +74,7 @@ pub(crate) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::
     } else {
         call.caller.authorize_root(node).await?;
     }
-    let diagnostics = node.diagnostics().await.map_err(from_request)?;
-    let mut listed = alarms(node, &diagnostics);
+    let mut listed = alarms(node);
     match action {
         AlarmAction::Get if request.alarm() == pb::AlarmType::None => {}
         AlarmAction::Get => listed.retain(|it| it.alarm == request.alarm),
@@ -95,7 +93,7 @@ pub(crate) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::
                 pb::AlarmType::Nospace | pb::AlarmType::None => {}
             }
             // The response lists the alarms that this call has cleared.
-            let remaining = alarms(node, &diagnostics);
+            let remaining = alarms(node);
             listed.retain(|it| !remaining.contains(it));
         }
     }
@@ -106,14 +104,14 @@ pub(crate) async fn alarm(call: &Call, request: pb::AlarmRequest) -> Result<pb::
 }
 
 /// The alarms that this member lists. As in etcd, member ID 0 stands for an unknown corrupt member.
-fn alarms(node: &Node, diagnostics: &Diagnostics) -> Vec<pb::AlarmMember> {
+fn alarms(node: &Node) -> Vec<pb::AlarmMember> {
     let alarm = |kind: pb::AlarmType| {
         move |member: NodeId| pb::AlarmMember {
             member_id: member.0,
             alarm: kind.into(),
         }
     };
-    let full = is_out_of_space(node, diagnostics).then(|| node.id());
+    let full = is_out_of_space(node).then(|| node.id());
     let corruption = node.corruption();
     let unknown = corruption.is_unattributed.then_some(NodeId::ZERO);
     let corrupt = corruption.corrupt.into_iter().chain(unknown);
