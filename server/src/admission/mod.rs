@@ -50,4 +50,4 @@ pub(crate) use quorate_core::session::ChargeKind;
 pub(crate) use record::{Record, User};
 pub(crate) use report::{Action, LIMIT_HEADER, Limit, RULE_HEADER};
 pub(crate) use rules::Stopped;
-pub(crate) use work::{Bulky, offload_future};
+pub(crate) use work::{Bulky, SMALL_BYTES_MAX, SMALL_ITEMS_MAX, offload_future};

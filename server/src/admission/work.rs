@@ -1,5 +1,5 @@
 //! Keeps large work off the threads that serve connections. All of it takes turns in one queue,
-//! [`Node::offload`].
+//! [`Node::offload`]. Small work stays on its thread, since a turn would cost more than the work.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -10,9 +10,18 @@ use quorate_runtime::internal::Owner;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+/// The most keys, operations or events that are small work.
+pub(crate) const SMALL_ITEMS_MAX: usize = 1024;
+
+/// Copying or freeing this much is small work too. It costs less than sending or receiving it.
+pub(crate) const SMALL_BYTES_MAX: usize = 2 << 20;
+
 /// A value that may take long to free, and is therefore dropped on a blocking thread.
 #[derive(Debug)]
-pub(crate) struct Bulky<T: Send + 'static>(Option<T>);
+pub(crate) struct Bulky<T: Send + 'static> {
+    value: Option<T>,
+    is_small: bool,
+}
 
 struct Woken(Notify);
 
@@ -47,7 +56,15 @@ impl Wake for Woken {
 
 impl<T: Send + 'static> Bulky<T> {
     pub(crate) const fn new(value: T) -> Self {
-        Self(Some(value))
+        Self::unless(false, value)
+    }
+
+    /// If freeing `value` `is_small` work, it is dropped in place.
+    pub(crate) const fn unless(is_small: bool, value: T) -> Self {
+        Self {
+            value: Some(value),
+            is_small,
+        }
     }
 }
 
@@ -55,19 +72,19 @@ impl<T: Send + 'static> Deref for Bulky<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_ref().expect("taken only when dropped")
+        self.value.as_ref().expect("taken only when dropped")
     }
 }
 
 impl<T: Send + 'static> DerefMut for Bulky<T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.0.as_mut().expect("taken only when dropped")
+        self.value.as_mut().expect("taken only when dropped")
     }
 }
 
 impl<T: Send + 'static> Drop for Bulky<T> {
     fn drop(&mut self) {
-        if let Some(value) = self.0.take() {
+        if let Some(value) = self.value.take().filter(|_| !self.is_small) {
             drop_elsewhere(Box::new(value));
         }
     }

@@ -25,7 +25,8 @@ use crate::auth::caller::{AuthError, Caller};
 use crate::auth::owner;
 use crate::member::Member;
 
-/// Larger messages are processed on a worker thread.
+/// A message of up to this size is small work whatever it holds. A larger response is sent in
+/// pieces, if its format allows.
 pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// Results and events of up to this size are encoded at once. Larger ones first wait for memory.
@@ -150,6 +151,18 @@ impl Call {
     ) -> Result<T> {
         let result = self.node.offload(self.owner(), work).await;
         result.ok_or_else(error::stopped)?
+    }
+
+    /// Like [`Self::offload`], but runs `work` at once if it `is_small`.
+    pub(super) async fn offload_unless<T: Send + 'static>(
+        &self,
+        is_small: bool,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        if is_small {
+            return work();
+        }
+        self.offload(work).await
     }
 
     pub(super) fn watch_channel(&self) -> WatchChannel {

@@ -11,11 +11,11 @@ use tonic::{Result, Status};
 
 use super::call::{Call, INLINE_BYTES_MAX};
 use super::error;
-use super::methods::{EARLY, Handler, KV, Method, PROBE, TXN, UnaryHandler};
+use super::methods::{EARLY, Handler, KV, Method, OPERATION, PROBE, TXN, UnaryHandler};
 use super::report::Reporter;
-use super::request_summary::count_operations;
+use super::request_summary::{count_operations, has_few_fields};
 use super::wire::{requests, response};
-use crate::admission::{ChargeKind, offload_future};
+use crate::admission::{ChargeKind, SMALL_BYTES_MAX, SMALL_ITEMS_MAX, offload_future};
 use crate::http::Incoming;
 use crate::http::reply::Reply;
 use crate::version::is_v3_active;
@@ -23,11 +23,8 @@ use crate::version::is_v3_active;
 /// The memory of a comparison or operation in all its decoded forms.
 const OPERATION_BYTES: usize = 512;
 
-/// A transaction with more comparisons and operations is a large request, however short it is.
-const INLINE_OPERATIONS_MAX: usize = 1024;
-
 /// Reads the request, and runs its handler. Decoding, validating, authorizing, logging and freeing
-/// a request all take time in proportion to its size, so a large one does that on other threads.
+/// a request all take time in proportion to its fields, so one with many does that on other threads.
 pub(super) async fn invoke(mut reporter: Reporter, mut body: Incoming) -> Reply {
     let (call, method) = (Arc::clone(&reporter.call), reporter.call.method());
     let prepare = async {
@@ -47,8 +44,8 @@ pub(super) async fn invoke(mut reporter: Reporter, mut body: Incoming) -> Reply 
     let messages = match method.handler {
         Handler::Unary(handler) => {
             let operations =
-                (request.len() <= INLINE_BYTES_MAX).then(|| operations(method, &request));
-            if operations.is_some_and(|it| it <= INLINE_OPERATIONS_MAX) {
+                is_quick_to_read(method, &request).then(|| operations(method, &request));
+            if operations.is_some_and(|it| it <= SMALL_ITEMS_MAX) {
                 return handle(reporter, handler, request, operations).await;
             }
             let handling = handle(reporter, handler, request, None);
@@ -94,6 +91,14 @@ async fn handle(
     }
     let result = handler(call, request).await;
     response::unary(reporter, result)
+}
+
+/// Whether a request is short, or long only because of a few keys and values.
+fn is_quick_to_read(method: &Method, request: &[u8]) -> bool {
+    request.len() <= INLINE_BYTES_MAX
+        || request.len() <= SMALL_BYTES_MAX
+            && method.has(OPERATION)
+            && has_few_fields(request, method.has(TXN))
 }
 
 /// The number of comparisons and operations in an encoded transaction. 0 for other methods.

@@ -52,6 +52,8 @@ pub(super) const GUEST: u16 = 1 << 8;
 /// See [`ChargeKind`].
 const LASTING: u16 = 1 << 9;
 const KEEPALIVE: u16 = 1 << 10;
+/// Its request is a range, a put, a delete or a transaction.
+pub(super) const OPERATION: u16 = 1 << 11;
 
 /// Resolves to the responses of a streaming call, or to an error before the first.
 type OpenStream = BoxFuture<'static, Result<Messages<Encoded>>>;
@@ -116,10 +118,13 @@ macro_rules! kv_op {
 /// Searched in order, so the frequent methods come first.
 #[rustfmt::skip]
 pub(super) static METHODS: &[Method] = &[
-    method!("/etcdserverpb.KV/Range", ["kv/range"], Read | KV, kv_op!(Request::RequestRange)),
-    method!("/etcdserverpb.KV/Put", ["kv/put"], Write | KV, kv_op!(Request::RequestPut)),
-    method!("/etcdserverpb.KV/Txn", ["kv/txn"], Write | KV | TXN, kv_op!(Request::RequestTxn)),
-    method!("/etcdserverpb.KV/DeleteRange", ["kv/deleterange"], Write | KV,
+    method!("/etcdserverpb.KV/Range", ["kv/range"], Read | KV | OPERATION,
+        kv_op!(Request::RequestRange)),
+    method!("/etcdserverpb.KV/Put", ["kv/put"], Write | KV | OPERATION,
+        kv_op!(Request::RequestPut)),
+    method!("/etcdserverpb.KV/Txn", ["kv/txn"], Write | KV | OPERATION | TXN,
+        kv_op!(Request::RequestTxn)),
+    method!("/etcdserverpb.KV/DeleteRange", ["kv/deleterange"], Write | KV | OPERATION,
         kv_op!(Request::RequestDeleteRange)),
     method!("/etcdserverpb.KV/Compact", ["kv/compaction"], Admin | KV, unary!(kv::compact)),
     method!("/etcdserverpb.KV/RangeStream", [], Read | KV,

@@ -17,6 +17,8 @@ use prost_reflect::{
 use quorate_core::store::v3;
 use serde_json::json;
 
+use crate::admission::SMALL_ITEMS_MAX;
+
 /// The fields of requests that may be logged. Values and passwords are not among them.
 const LOGGED_FIELDS: &[&str] = &[
     "ID",
@@ -112,6 +114,44 @@ fn count_in_txn(txn: &[u8], depth: usize) -> Option<usize> {
         _ => Some(0),
     });
     counts.sum()
+}
+
+/// Whether an encoded KV request has few fields at all levels. It examines only that many.
+pub(super) fn has_few_fields(request: &[u8], is_txn: bool) -> bool {
+    let kind = if is_txn { Nesting::Txn } else { Nesting::Flat };
+    // A put in a transaction has four fields or so.
+    fields_left(request, kind, v3::DEPTH_MAX, 4 * SMALL_ITEMS_MAX).is_some()
+}
+
+/// Which fields of a message are messages themselves.
+#[derive(Clone, Copy)]
+enum Nesting {
+    Flat,
+    Txn,
+    Operation,
+}
+
+/// Subtracts the number of fields from `left`. `None` if they are more, or malformed.
+fn fields_left(mut message: &[u8], kind: Nesting, depth: usize, mut left: usize) -> Option<usize> {
+    while !message.is_empty() {
+        // No known field is a group, which takes long to skip.
+        let (_, wire_type) = decode_key(&mut &*message).ok()?;
+        left = (left.checked_sub(1)).filter(|_| wire_type != WireType::StartGroup)?;
+        let (number, Field::Bytes(inner)) = next_field(&mut message)? else {
+            continue;
+        };
+        left = match (kind, number) {
+            (Nesting::Flat, _) => left,
+            (Nesting::Operation, REQUEST_TXN) => {
+                fields_left(inner, Nesting::Txn, depth.checked_sub(1)?, left)?
+            }
+            (Nesting::Operation, _) | (Nesting::Txn, COMPARE) => {
+                fields_left(inner, Nesting::Flat, depth, left)?
+            }
+            (Nesting::Txn, _) => fields_left(inner, Nesting::Operation, depth, left)?,
+        };
+    }
+    Some(left)
 }
 
 /// Whether an encoded `TxnRequest` may write. A malformed one counts as a write.
@@ -286,6 +326,24 @@ mod tests {
             compare: vec![pb::Compare::default()],
             success: Vec::new(),
             failure: requests.into_iter().map(operation).collect(),
+        }
+    }
+
+    #[test]
+    fn only_the_fields_of_a_request_count_and_not_its_bytes() {
+        let puts = |count| txn((0..count).map(|_| put(vec![b'k'; 2_000])));
+        let nested = |inner| txn([Some(Request::RequestTxn(inner))]);
+        // An unknown field of two bytes, and the start of a group.
+        let (unknown, group) = ([15 << 3, 0], [15 << 3 | 3, 15 << 3 | 4]);
+        for (request, is_txn, expected) in [
+            (puts(500).encode_to_vec(), true, true),
+            (puts(1_500).encode_to_vec(), true, false),
+            (nested(puts(1_500)).encode_to_vec(), true, false),
+            (unknown.repeat(10), false, true),
+            (unknown.repeat(5_000), false, false),
+            (group.to_vec(), false, false),
+        ] {
+            assert_eq!(has_few_fields(&request, is_txn), expected);
         }
     }
 

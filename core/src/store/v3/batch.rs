@@ -139,6 +139,12 @@ pub(in crate::store) fn load_records<'a>(
 }
 
 impl Batch {
+    /// The records that reading it visits, whether or not they match its watch.
+    #[must_use]
+    pub fn record_count(&self) -> usize {
+        self.span.len() + self.later.iter().map(|it| it.1.len()).sum::<usize>()
+    }
+
     /// The events in order.
     ///
     /// # Panics

@@ -11,7 +11,9 @@ use crate::store::SystemTable;
 use crate::store::btree::{BTree, ByteSize, SortKey};
 use crate::store::keyspace::{Keyspace, NODE_OVERHEAD};
 use crate::store::tracker::ChangeTracker;
-use crate::store::{Command, Lease, LeaseStats, Operation, Row, RowKey, Store, Value, reserved};
+use crate::store::{
+    Auth, Command, Lease, LeaseStats, Operation, Row, RowKey, Store, Value, reserved,
+};
 use crate::time::{ClusterTime, Duration};
 use crate::work;
 
@@ -161,6 +163,12 @@ impl SharedLeases {
         (deadline <= until).then_some(id)
     }
 
+    /// The length of [`attached`](Self::attached).
+    pub(super) fn attached_count(&self, id: i64) -> usize {
+        let before = |id| self.attached.rank(&(id, Value::default()));
+        id.checked_add(1).map_or(self.attached.len(), before) - before(id)
+    }
+
     /// The keys of a lease in order, possibly with some that were just removed.
     pub(super) fn attached(&self, id: i64) -> impl Iterator<Item = &Value> {
         self.attached_from(id, Value::default())
@@ -181,6 +189,51 @@ impl Keyspace {
         self.leases
             .attached(id)
             .filter(move |key| self.lease_of(key) == id)
+    }
+}
+
+/// A read that lists leases, or the keys of one.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LeaseListing {
+    Leases,
+    Keys { id: i64, ttl: i64, granted: i64 },
+}
+
+impl LeaseListing {
+    /// The most leases and keys that it visits.
+    pub(super) fn cost(self, keyspace: &Keyspace) -> usize {
+        let leases = &keyspace.leases;
+        match self {
+            Self::Leases => leases.rows.len() + leases.attachments(),
+            Self::Keys { id, .. } => leases.attached_count(id),
+        }
+    }
+
+    /// As in etcd, one key that the user may not read denies the whole list.
+    pub(super) fn evaluate(
+        self,
+        keyspace: &Keyspace,
+        auth: &Auth,
+        user: Option<&str>,
+    ) -> Result<Reply, Error> {
+        let permissions = auth.permissions(user);
+        let check = |&id: &i64| {
+            let may_read = |key: &Value| permissions.can_read(key, b"");
+            let is_allowed = permissions.is_root() || keyspace.keys_of(id).all(may_read);
+            ensure(is_allowed, Error::PermissionDenied)
+        };
+        match self {
+            Self::Leases => {
+                let ids: Vec<_> = keyspace.leases.ids_by_expiry().collect();
+                ids.iter().try_for_each(check)?;
+                Ok(Reply::Leases(ids))
+            }
+            Self::Keys { id, ttl, granted } => {
+                check(&id)?;
+                let keys = keyspace.keys_of(id).cloned().collect();
+                Ok(Reply::TimeToLive { ttl, granted, keys })
+            }
+        }
     }
 }
 

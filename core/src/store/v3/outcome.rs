@@ -6,6 +6,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::{IntoIter, Vec};
 
+use super::lease::LeaseListing;
 use super::partial::{Collected, Loading, Partial};
 use super::plan::{PlannedOp, Planner};
 use super::source::Source;
@@ -69,17 +70,11 @@ pub(super) enum Read {
         compact_revision: V3Revision,
     },
     Leases {
+        listing: LeaseListing,
         keyspace: Keyspace,
         auth: Arc<Auth>,
         user: Option<String>,
-    },
-    LeaseKeys {
-        keyspace: Keyspace,
-        auth: Arc<Auth>,
-        user: Option<String>,
-        id: i64,
-        ttl: i64,
-        granted: i64,
+        is_cheap: bool,
     },
 }
 
@@ -245,9 +240,8 @@ impl Outcome {
                 });
                 source
             }
-            Read::Cold(..) | Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => {
-                return false;
-            }
+            Read::Leases { is_cheap, .. } => return *is_cheap,
+            Read::Cold(..) | Read::Hash { .. } => return false,
         };
         source.history.is_empty() && cost <= source.cheap_keys && !read.has_cold_values()
     }
@@ -291,7 +285,7 @@ impl Outcome {
                         add(range, source);
                     }
                 }),
-                Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => {}
+                Read::Hash { .. } | Read::Leases { .. } => {}
             },
         }
         let others = usize::try_from(others + cold).unwrap_or(usize::MAX);
@@ -323,7 +317,7 @@ impl Outcome {
                     bytes += of_range(range, source);
                 }
             }),
-            Read::Hash { .. } | Read::Leases { .. } | Read::LeaseKeys { .. } => {}
+            Read::Hash { .. } | Read::Leases { .. } => {}
         }
         usize::try_from(bytes).unwrap_or(usize::MAX)
     }
@@ -340,7 +334,7 @@ impl Outcome {
                 Read::Range(_, source) | Read::Txn(_, source) | Read::Hash { source, .. } => {
                     source.reads_history()
                 }
-                Read::Cold(..) | Read::Leases { .. } | Read::LeaseKeys { .. } => false,
+                Read::Cold(..) | Read::Leases { .. } => false,
             },
         }
     }
@@ -500,7 +494,7 @@ impl Read {
                 }
                 Op::Put(_) | Op::Delete(_) => {}
             }),
-            Self::Cold(..) | Self::Hash { .. } | Self::Leases { .. } | Self::LeaseKeys { .. } => {}
+            Self::Cold(..) | Self::Hash { .. } | Self::Leases { .. } => {}
         }
         has_cold || !compared.is_empty()
     }
@@ -575,35 +569,12 @@ impl Read {
                 }
             }
             Self::Leases {
+                listing,
                 keyspace,
                 auth,
                 user,
-            } => {
-                let ids: Vec<_> = keyspace.leases.ids_by_expiry().collect();
-                // As in etcd, one key that the user may not read denies the whole list.
-                let permissions = auth.permissions(user.as_deref());
-                let mut keys = ids.iter().flat_map(|&id| keyspace.keys_of(id));
-                if !permissions.is_root() && !keys.all(|key| permissions.can_read(key, b"")) {
-                    return Err(Error::PermissionDenied);
-                }
-                drop(keys);
-                Reply::Leases(ids)
-            }
-            Self::LeaseKeys {
-                keyspace,
-                auth,
-                user,
-                id,
-                ttl,
-                granted,
-            } => {
-                let keys: Vec<_> = keyspace.keys_of(id).cloned().collect();
-                let permissions = auth.permissions(user.as_deref());
-                if !keys.iter().all(|key| permissions.can_read(key, b"")) {
-                    return Err(Error::PermissionDenied);
-                }
-                Reply::TimeToLive { ttl, granted, keys }
-            }
+                ..
+            } => listing.evaluate(&keyspace, &auth, user.as_deref())?,
         })
     }
 }

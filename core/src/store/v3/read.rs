@@ -4,6 +4,7 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use super::lease::LeaseListing;
 use super::outcome::{Outcome, Part, Read};
 use super::source::{Source, check_revision, is_unchanged};
 use super::{Call, Error, Op, Range, Reply, Request, View, ViewCache};
@@ -55,11 +56,7 @@ impl Store {
                 revision,
                 compact_revision: self.v3_compacted(),
             },
-            Request::Leases => Read::Leases {
-                keyspace: self.keyspace.clone(),
-                auth: self.auth.clone(),
-                user: call.user.clone(),
-            },
+            Request::Leases => return self.list_leases(LeaseListing::Leases, call),
             Request::TimeToLive { id, keys } => {
                 // As in etcd, an unknown lease has a TTL of -1.
                 let (ttl, granted) = self.keyspace.leases.get(id).map_or((-1, 0), |lease| {
@@ -75,14 +72,7 @@ impl Store {
                         keys: Vec::new(),
                     }));
                 }
-                Read::LeaseKeys {
-                    keyspace: self.keyspace.clone(),
-                    auth: self.auth.clone(),
-                    user: call.user.clone(),
-                    id,
-                    ttl,
-                    granted,
-                }
+                return self.list_leases(LeaseListing::Keys { id, ttl, granted }, call);
             }
             Request::Kv(_)
             | Request::Compact(_)
@@ -93,6 +83,22 @@ impl Store {
             | Request::KeepAlive(_)
             | Request::Renew(_)
             | Request::Import { .. } => return ready(Err(Error::NotCapable)),
+        };
+        Outcome::of_read(self.v3.revision, read)
+    }
+
+    fn list_leases(&self, listing: LeaseListing, call: &Call) -> Outcome {
+        let cost = listing.cost(&self.keyspace);
+        if cost <= self.thresholds.inline_read_keys {
+            let reply = listing.evaluate(&self.keyspace, &self.auth, call.user.as_deref());
+            return Outcome::ready(self.v3.revision, reply);
+        }
+        let read = Read::Leases {
+            listing,
+            keyspace: self.keyspace.clone(),
+            auth: self.auth.clone(),
+            user: call.user.clone(),
+            is_cheap: cost <= self.thresholds.cheap_read_keys,
         };
         Outcome::of_read(self.v3.revision, read)
     }

@@ -11,7 +11,7 @@ use quorate_core::store::v3::{Error, KeyValue, Op, OpResult, Reply, Request};
 use quorate_proto as pb;
 use tonic::Result;
 
-use crate::admission::{Charge, ChargeKind, Refused};
+use crate::admission::{Charge, ChargeKind, Refused, SMALL_ITEMS_MAX};
 use crate::config::LocalReads;
 use crate::v3::call::{Ack, Call, Format, INLINE_BYTES_MAX, UNCHECKED_BYTES_MAX, Unary};
 use crate::v3::error;
@@ -68,7 +68,8 @@ pub(crate) async fn evaluate(call: &Call, request: pb::request_op::Request) -> R
     })
 }
 
-/// Encodes a large result on another thread, so that it does not delay other requests.
+/// Measuring a result takes time for each key, and compressing it or making JSON of it for each
+/// byte. What takes long runs on another thread, so that it does not delay other requests.
 async fn respond_large(call: &Call, evaluated: Evaluated) -> Result<Unary> {
     let (result, header) = (evaluated.result, evaluated.header);
     let (now, count) = (call.record.age(), count_keys(&result));
@@ -83,10 +84,10 @@ async fn respond_large(call: &Call, evaluated: Evaluated) -> Result<Unary> {
         true => error::rejected(Error::ResultLost),
         false => refused.into(),
     };
-    let format = call.format;
+    let (format, has_few) = (call.format, count_items(&result) <= SMALL_ITEMS_MAX);
     // Uncompressed gRPC is encoded piece by piece as it is sent, and other formats all at once.
     if matches!(format, Format::Grpc(Encoding::Identity)) {
-        let response = call.offload(move || LargeResponse::new(result, header));
+        let response = call.offload_unless(has_few, move || LargeResponse::new(result, header));
         let mut response = Box::new(response.await?);
         (charge.grow_to(ChargeKind::Brief, response.own_bytes).await).map_err(refusal)?;
         (call.record.hold_chunks(CHUNK_BYTES).await).map_err(refusal)?;
@@ -97,7 +98,7 @@ async fn respond_large(call: &Call, evaluated: Evaluated) -> Result<Unary> {
         let size = usize::MAX - subtract_size(usize::MAX, &result).unwrap_or(0);
         Ok((format.encoding_bytes(size, count), result))
     };
-    let (bytes, result) = call.offload(measure).await?;
+    let (bytes, result) = call.offload_unless(has_few, measure).await?;
     (charge.grow_to(ChargeKind::Brief, bytes).await).map_err(refusal)?;
     let encode = move || format.encode_direct(&KvResponse(&result, header), Some(charge));
     call.offload(encode).await.map(Unary::Encoded)
@@ -133,6 +134,15 @@ fn subtract_size(bytes: usize, result: &OpResult) -> Option<usize> {
     kvs.iter().try_fold(bytes, |bytes, kv| {
         bytes.checked_sub(size_of::<KeyValue>() + kv.key.len() + kv.value.len())
     })
+}
+
+/// The results and keys that a response lists.
+fn count_items(result: &OpResult) -> usize {
+    1 + match result {
+        OpResult::Range { kvs, .. } | OpResult::Delete { prev_kvs: kvs, .. } => kvs.len(),
+        OpResult::Put { .. } => 0,
+        OpResult::Txn { results, .. } => results.iter().map(count_items).sum(),
+    }
 }
 
 /// The keys that were returned, written or deleted.

@@ -21,7 +21,7 @@ use tonic::{Result, Status};
 
 use super::watch_events::{self, Events, Next};
 use super::watch_ticks::{Tick, Ticks};
-use crate::admission::{Charge, ChargeKind};
+use crate::admission::{Charge, ChargeKind, SMALL_ITEMS_MAX};
 use crate::auth::caller::AuthError;
 use crate::auth::driver::admit;
 use crate::v3::call::{Call, Encoded, INLINE_BYTES_MAX, Messages, UNCHECKED_BYTES_MAX};
@@ -164,16 +164,16 @@ impl Session {
     }
 
     /// Passes `first`, and the notifications that are ready after it, to core's session. Stops
-    /// after a large one and returns `true`, so that the caller yields to other tasks.
+    /// after a large one, and returns whether that has so many events that the caller must yield.
     fn on_notifications(&mut self, first: Notification) -> bool {
         self.machine
             .allow_extra_credit(self.call.record.budget().is_plentiful());
         let (mut next, mut count) = (Some(first), 0);
         while let Some(notification) = next.take() {
-            let bytes = if let WatchUpdate::Events(batch) = &notification.update {
-                batch.credit() as usize
+            let (bytes, records) = if let WatchUpdate::Events(batch) = &notification.update {
+                (batch.credit() as usize, batch.record_count())
             } else {
-                0
+                (0, 0)
             };
             self.machine
                 .on_notification(&self.channel, &self.call.caller, notification);
@@ -181,7 +181,7 @@ impl Session {
                 self.machine.trim_credit(&self.channel);
             }
             if bytes > INLINE_BYTES_MAX {
-                return true;
+                return records > SMALL_ITEMS_MAX;
             }
             count += 1;
             if count < NOTIFICATIONS_PER_TURN && self.machine.can_combine() {

@@ -16,7 +16,7 @@ use quorate_core::store::v3::{Batch, WatchEvent};
 use quorate_proto::WatchResponse;
 use tonic::Result;
 
-use crate::admission::{Bulky, Charge, ChargeKind};
+use crate::admission::{Bulky, Charge, ChargeKind, SMALL_BYTES_MAX, SMALL_ITEMS_MAX};
 use crate::v3::call::{Call, Encoded, Format, INLINE_BYTES_MAX, UNCHECKED_BYTES_MAX};
 use crate::v3::error;
 use crate::v3::wire::encode::{CHUNK_BYTES, Encode as _, Pieces, Sink as _, field_length};
@@ -82,6 +82,9 @@ pub(crate) async fn encode(
         let granted = Box::pin(call.record.reserve_quietly(ChargeKind::Brief, bytes)).await;
         loaded = Some(granted.unwrap_or_else(|| call.record.charge(bytes)));
     }
+    let is_small = batch.record_count() <= SMALL_ITEMS_MAX
+        && length <= SMALL_BYTES_MAX
+        && !batch.may_read_disk();
     let measure = move || {
         // The flag `fragment` takes two bytes.
         let limit = limit.saturating_sub(response.encoded_len() + 2);
@@ -106,7 +109,7 @@ pub(crate) async fn encode(
         Ok(Box::new(Events {
             response,
             reads_disk: batch.may_read_disk(),
-            events: Bulky::new(Box::new(events_of(batch))),
+            events: Bulky::unless(is_small, Box::new(events_of(batch))),
             messages: messages.into_iter(),
             left: 0,
             pieces: Pieces::default(),
@@ -114,7 +117,8 @@ pub(crate) async fn encode(
             _loaded: loaded,
         }))
     };
-    Box::pin(async { call.offload(measure).await?.next(call).await }).await
+    let events = call.offload_unless(is_small, measure);
+    Box::pin(async { events.await?.next(call).await }).await
 }
 
 impl Events {
@@ -147,10 +151,7 @@ impl Events {
             return call.offload(encode).await;
         }
         let bytes;
-        (bytes, self) = match self.reads_disk {
-            true => call.offload(move || self.next_piece()).await?,
-            false => self.next_piece()?,
-        };
+        (bytes, self) = (call.offload_unless(!self.reads_disk, move || self.next_piece())).await?;
         let mut piece = Encoded::new(bytes.into(), None);
         piece.continues = self.left > 0 || !self.pieces.is_empty();
         let has_more = piece.continues || self.messages.len() > 0;

@@ -20,7 +20,7 @@ use crate::admission::{Bulky, Charge, Outdated, Sample};
 /// A gRPC message, as an iterator over its chunks.
 #[derive(Debug)]
 pub(crate) struct LargeResponse {
-    parts: Bulky<VecDeque<Part>>,
+    parts: VecDeque<Part>,
     pieces: Pieces,
     /// The length of all chunks.
     pub(crate) length: usize,
@@ -41,7 +41,7 @@ impl LargeResponse {
     /// Measures the message, which takes time in proportion to its keys.
     pub(crate) fn new(result: OpResult, header: Option<pb::ResponseHeader>) -> Result<Self> {
         let mut this = Self {
-            parts: Bulky::new(VecDeque::new()),
+            parts: VecDeque::new(),
             pieces: Pieces::default(),
             length: 0,
             own_bytes: 0,
@@ -103,6 +103,13 @@ impl LargeResponse {
             self.parts[position] = Part::Encoded(opening);
         }
         length
+    }
+}
+
+/// The keys that were sent have been freed one by one.
+impl Drop for LargeResponse {
+    fn drop(&mut self) {
+        drop(Bulky::unless(self.parts.is_empty(), take(&mut self.parts)));
     }
 }
 
