@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::fmt;
 use std::ops::Range;
 
+use memchr::{memchr_iter, memchr2};
+
 /// The text of `/metrics`, indexed for the many checks that each read a few of its lines.
 #[derive(Debug, Default)]
 pub struct MetricsText {
@@ -14,15 +16,18 @@ pub struct MetricsText {
 
 impl From<String> for MetricsText {
     fn from(text: String) -> Self {
-        let (mut spans, mut end) = (HashMap::<String, Range<usize>>::new(), 0);
-        for line in text.split_inclusive('\n') {
-            let start = end;
-            end += line.len();
-            let name = line.split(['{', ' ']).next().unwrap_or_default();
-            match spans.get_mut(name) {
-                Some(span) => span.end = end,
-                None => drop(spans.insert(name.to_owned(), start..end)),
+        let (mut spans, mut start) = (HashMap::<String, Range<usize>>::new(), 0);
+        for end in memchr_iter(b'\n', text.as_bytes()).chain([text.len()]) {
+            let line = &text[start..end];
+            if !line.starts_with('#')
+                && let Some(length) = memchr2(b'{', b' ', line.as_bytes())
+            {
+                match spans.get_mut(&line[..length]) {
+                    Some(span) => span.end = end,
+                    None => drop(spans.insert(line[..length].to_owned(), start..end)),
+                }
             }
+            start = end + 1;
         }
         Self { text, spans }
     }
@@ -117,24 +122,25 @@ impl fmt::Display for Selector {
     }
 }
 
-/// The labels and the value of each selected series. If it is in `earlier` too, its value there is
-/// subtracted.
+/// The labels and the value of each selected series that is not zero, as most are. If it is in
+/// `earlier` too, its value there is subtracted.
 pub(super) fn select<'a>(
     metrics: &'a str,
     earlier: &'a str,
     selector: Selector,
 ) -> impl Iterator<Item = (&'a str, f64)> {
-    named(metrics, earlier, selector.name)
+    let lines = metrics.lines().filter(|it| !it.ends_with(" 0"));
+    named(lines, earlier, selector.name)
         .filter(move |(labels, _)| selector.matchers.iter().all(|it| it.matches(labels)))
 }
 
 fn named<'a>(
-    metrics: &'a str,
+    lines: impl Iterator<Item = &'a str>,
     earlier: &'a str,
     name: &'a str,
 ) -> impl Iterator<Item = (&'a str, f64)> {
     let earlier = Vec::from_iter(earlier.lines().filter(|it| it.starts_with(name)));
-    metrics.lines().filter_map(move |line| {
+    lines.filter_map(move |line| {
         let rest = line
             .strip_prefix(name)
             .filter(|it| it.starts_with(['{', ' ']))?;
@@ -161,7 +167,7 @@ pub fn samples<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a
 /// The samples of a metric of integers, each with all its labels.
 #[expect(clippy::cast_possible_truncation, reason = "the values are integers")]
 pub fn series<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
-    named(metrics, "", name).map(|(labels, value)| (labels, value as u64))
+    named(metrics.lines(), "", name).map(|(labels, value)| (labels, value as u64))
 }
 
 /// Like [`samples`], less their values in `earlier`.
@@ -172,5 +178,5 @@ pub(super) fn increases<'a>(
     name: &'a str,
 ) -> impl Iterator<Item = (&'a str, u64)> {
     let first = |labels: &'a str| labels.split('"').nth(1).unwrap_or_default();
-    named(metrics, earlier, name).map(move |(labels, value)| (first(labels), value as u64))
+    named(metrics.lines(), earlier, name).map(move |(labels, value)| (first(labels), value as u64))
 }
