@@ -84,7 +84,7 @@ impl LargeResult {
     ) -> Built<C> {
         let slot = self.slot(owner.clone()).await?;
         let (header, outcome) = self.take_snapshot().await?;
-        let is_small = outcome.is_small_read();
+        let is_small = outcome.is_cheap_to_measure();
         let measure = move || {
             let sizes = (outcome.evaluation_bytes(), outcome.loaded_result_bytes());
             (sizes, outcome)

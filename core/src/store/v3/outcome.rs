@@ -345,6 +345,20 @@ impl Outcome {
         matches!(&self.body, Body::Read(read) if matches!(**read, Read::Cold(..)))
     }
 
+    /// Whether [`evaluation_bytes`](Self::evaluation_bytes) and
+    /// [`loaded_result_bytes`](Self::loaded_result_bytes) visit only few keys.
+    #[must_use]
+    pub fn is_cheap_to_measure(&self) -> bool {
+        let Body::Read(read) = &self.body else {
+            return false;
+        };
+        match &**read {
+            Read::Cold(..) | Read::Hash { .. } | Read::Leases { .. } => true,
+            Read::Range(range, source) => range.cost(&source.start.keys) <= source.cheap_keys,
+            Read::Txn(..) => false,
+        }
+    }
+
     /// The keys that a small range returns. Their cold values are empty.
     pub(crate) fn small_range(&self) -> &[KeyValue] {
         let result = match &self.body {
