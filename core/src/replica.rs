@@ -397,7 +397,7 @@ impl Replica {
                 || self.query_removal(now)
                 || self.forward_proposals(now)
                 || self.request_read_index(now)
-                || self.serve_next_read(now)
+                || self.serve_reads(now)
                 || self.maybe_install(now)
                 || self.refuse_stalled_reads()
             {

@@ -15,6 +15,9 @@ use crate::store::{Consistency, Found, Query, Store};
 use crate::time::Instant;
 use crate::work;
 
+/// Looking at all timers between two reads would cost more than a small read does.
+const READS_PER_PASS: usize = 16;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Read {
     V2(Query),
@@ -77,8 +80,13 @@ impl Replica {
         }
     }
 
-    /// Serves one read whose index has been applied, and returns whether there was one.
-    pub(super) fn serve_next_read(&mut self, now: Instant) -> bool {
+    /// Serves some reads whose index has been applied, and returns whether there were any.
+    pub(super) fn serve_reads(&mut self, now: Instant) -> bool {
+        let served = (0..READS_PER_PASS).take_while(|_| self.serve_next_read(now));
+        served.count() > 0
+    }
+
+    fn serve_next_read(&mut self, now: Instant) -> bool {
         if self.store.is_mid_entry() || !self.budget.reads.has_budget() {
             return false;
         }
