@@ -24,7 +24,7 @@ use crate::version::is_v3_active;
 const OPERATION_BYTES: usize = 512;
 
 /// Reads the request, and runs its handler. Decoding, validating, authorizing, logging and freeing
-/// a request all take time in proportion to its fields, so one with many does that on other threads.
+/// a request all take time for each field, so one with many does that on other threads.
 pub(super) async fn invoke(mut reporter: Reporter, mut body: Incoming) -> Reply {
     let (call, method) = (Arc::clone(&reporter.call), reporter.call.method());
     let prepare = async {
