@@ -49,6 +49,8 @@ pub(super) struct Pacer {
     /// larger ones, so a small write does not wait behind other clients' large values.
     ends: [Position; SIZE_CLASSES],
     slots: BTreeMap<Origin, Slot>,
+    /// How often the queue has been cleared.
+    generation: u64,
     next_cleanup: Instant,
     /// When a follower's next WAL write is due.
     next_log_write: Instant,
@@ -57,6 +59,8 @@ pub(super) struct Pacer {
 #[derive(Clone, Copy, Debug)]
 struct Slot {
     position: Position,
+    /// The generation of the queue that `position` belongs to.
+    generation: u64,
     /// When the write passes, even if the queue has not drained that far.
     latest: Instant,
 }
@@ -67,13 +71,28 @@ impl Pacer {
         self.drained += elapsed.as_nanos() * Position::from(rate);
     }
 
+    /// Returns the write's slot, or a new one that ends its wait at `latest`. A write that has
+    /// outlasted a cleared queue, because the backlog was full, queues again. It keeps its earlier
+    /// limit, or else each checkpoint could restart its wait until it times out.
+    fn slot(&mut self, origin: Origin, bytes: usize, latest: Instant) -> Slot {
+        match self.slots.get(&origin).copied() {
+            Some(slot) if slot.generation == self.generation => slot,
+            Some(slot) => self.take_slot(bytes, slot.latest),
+            None => self.take_slot(bytes, latest),
+        }
+    }
+
     fn take_slot(&mut self, bytes: usize, latest: Instant) -> Slot {
         let class = (bytes.max(1).ilog2() as usize / 2).min(SIZE_CLASSES - 1);
         let position = self.ends[class].max(self.drained);
         for end in &mut self.ends[class..] {
             *end = self.drained.max(*end) + bytes as Position * BYTE;
         }
-        Slot { position, latest }
+        Slot {
+            position,
+            generation: self.generation,
+            latest,
+        }
     }
 
     /// How long the queue takes to drain through `slot`.
@@ -94,7 +113,7 @@ impl Pacer {
     /// Lets all waiting writes pass.
     fn clear(&mut self) {
         self.drained = self.drained.max(self.ends[SIZE_CLASSES - 1]);
-        self.slots.clear();
+        self.generation += 1;
     }
 }
 
@@ -120,6 +139,7 @@ impl Raft {
         if !matches!(payload, Payload::Command(_)) {
             return None;
         }
+        self.pacer.drop_old_slots(now, self.config.election_timeout);
         let own_rate = self.checkpoint_rate.filter(|_| self.is_leader());
         let peer_rate = self.catch_up_rate(now);
         let Some(rate) = own_rate.into_iter().chain(peer_rate).min() else {
@@ -136,9 +156,7 @@ impl Raft {
         }
         let (pacer, interval) = (&mut self.pacer, self.config.heartbeat_interval);
         pacer.drain(now, rate);
-        pacer.drop_old_slots(now, self.config.election_timeout);
-        let known = pacer.slots.get(&origin).copied();
-        let slot = known.unwrap_or_else(|| pacer.take_slot(payload.entry_weight(), now + wait_max));
+        let slot = pacer.slot(origin, payload.entry_weight(), now + wait_max);
         if now >= slot.latest {
             // Otherwise the queue would grow for as long as the clients outrun the rate.
             pacer.drained = pacer.drained.max(slot.position);
@@ -149,7 +167,7 @@ impl Raft {
         if wait <= interval {
             return None;
         }
-        if pacer.slots.len() < SLOTS_MAX {
+        if pacer.slots.len() < SLOTS_MAX || pacer.slots.contains_key(&origin) {
             pacer.slots.insert(origin, slot);
         }
         Some(now + (wait - interval).clamp(interval / 16, interval))

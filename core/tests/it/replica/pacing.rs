@@ -302,3 +302,17 @@ fn a_paced_write_that_is_canceled_reports_overload() {
     cluster.input(leader, Input::Cancel { request: last.id });
     assert_eq!(cluster.result(last), Err(RequestError::Busy));
 }
+
+#[test]
+fn a_moment_with_a_full_backlog_does_not_restart_the_wait_of_paced_writes() {
+    let mut slow = SlowCluster::start(1, &[0]);
+    let (leader, mut writers) = (slow.members[0], slow.writers(80, VALUE_BYTES));
+    slow.run_for(seconds(9), &mut writers);
+    for (limit, span) in [(1, millis(200)), (BACKLOG_BYTES, seconds(12))] {
+        let cluster = &mut slow.cluster;
+        cluster.update_policy(leader, |it| it.checkpoint_backlog_max = Some(limit));
+        slow.run_for(span, &mut writers);
+    }
+    let wait = longest_wait(&writers);
+    assert!(wait < TIMEOUT, "{wait:?}");
+}
