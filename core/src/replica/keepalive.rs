@@ -184,10 +184,8 @@ impl Replica {
 
     /// Until when a keepalive is held, if it is routine.
     ///
-    /// A client may await each response, and then pause before it renews its next lease. Holding
-    /// one lease thus delays the others, whose deadlines this member cannot know. So a hold lasts
-    /// at most half as long as the stream was idle. A client that renews every lease within two
-    /// thirds of its TTL then keeps them all.
+    /// A hold lasts at most half as long as the stream was idle, so that it hardly slows down a
+    /// client that renews without a pause.
     fn hold_end(&self, now: Instant, request: RequestId, leases: &Leases) -> Option<Instant> {
         let idle = self.requests.stream_idle(request);
         let periods = core::iter::successors(Some(HOLD_MAX), |&it| Some(it / 2));

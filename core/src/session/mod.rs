@@ -11,7 +11,7 @@
 //! | [`WatchGuard`] | When a v2 watch has lost its permission |
 //! | [`WatchSet`] | Credit and progress requests for the v3 watches that share a queue |
 //! | [`WatchSession`] | The responses of one v3 Watch call: IDs, order and revocation |
-//! | [`Renewal`] | The request for the keepalives that arrive together |
+//! | [`Renewal`], [`RenewalPattern`] | The request for a stream's keepalives, and whether it waits |
 //! | [`Admission`] | When a client gets memory, and which clients lose theirs |
 //! | [`Quotas`], [`Rates`] | Whether a write fits its prefix, and when a request may start |
 //! | [`Allowance`] | How much an HTTP/2 connection may send |
@@ -44,7 +44,7 @@ pub use delivery::{Credit, Outbox, Pacer};
 pub use observer::{Observer, ObserverStep};
 pub use permit::{Credentials, Denial, Identity, Need, Permit};
 pub use queue::{Queue, QueueError, QueueReply, Ticket};
-pub use renewal::Renewal;
+pub use renewal::{Renewal, RenewalPattern};
 pub use responses::{CancelReason, WatchOptions, WatchResponse};
 pub use watch_guard::WatchGuard;
 pub use watch_session::WatchSession;

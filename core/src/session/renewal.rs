@@ -1,4 +1,5 @@
-//! Combines the keepalives that arrive together on one stream into one request.
+//! Combines the keepalives that arrive together on one stream into one request, and decides whether
+//! the member may hold it for others to join.
 
 use alloc::vec::Vec;
 
@@ -41,5 +42,40 @@ impl Renewal {
     #[must_use]
     pub fn result_of<T: Copy>(&self, id: i64, results: &[T]) -> Option<T> {
         results.get(self.ids.binary_search(&id).ok()?).copied()
+    }
+}
+
+/// What a stream has shown of the way in which its client renews leases.
+///
+/// A client may await each response before it renews its next lease. Holding one keepalive then
+/// delays all its others, whose deadlines the member cannot know, and these delays add up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RenewalPattern {
+    /// It has sent no keepalive.
+    #[default]
+    Unknown,
+    /// It has named only this lease.
+    OneLease(i64),
+    /// It has named several leases, each after the response to the last.
+    InTurn,
+    /// It has sent a keepalive without awaiting a response.
+    Pipelined,
+}
+
+impl RenewalPattern {
+    /// Records a keepalive, and whether an earlier one of its stream is still unanswered.
+    pub const fn record(&mut self, id: i64, is_pipelined: bool) {
+        *self = match *self {
+            _ if is_pipelined => Self::Pipelined,
+            Self::Unknown => Self::OneLease(id),
+            Self::OneLease(only) if only != id => Self::InTurn,
+            Self::OneLease(_) | Self::InTurn | Self::Pipelined => *self,
+        };
+    }
+
+    /// Whether a hold would delay no other lease of the client.
+    #[must_use]
+    pub const fn allows_hold(self) -> bool {
+        matches!(self, Self::OneLease(_) | Self::Pipelined)
     }
 }

@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, FuturesOrdered};
 use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
-use quorate_core::session::{Permit, Renewal};
+use quorate_core::session::{Permit, Renewal, RenewalPattern};
 use quorate_core::store::v3::{Error, Reply, Request};
 use quorate_proto as pb;
 use quorate_runtime::{V3Error, V3Header};
@@ -62,6 +62,7 @@ pub(crate) fn keep_alive(
     let mut finished: Option<Responses> = None;
     let mut waiting = 0;
     let mut responded_at: Option<Instant> = None;
+    let mut pattern = RenewalPattern::default();
     stream::poll_fn(move |context| {
         loop {
             if let Some(response) = finished.as_mut().and_then(|it| it.messages.next()) {
@@ -72,12 +73,16 @@ pub(crate) fn keep_alive(
             while waiting < KEEPALIVES_MAX
                 && let Poll::Ready(Some(request)) = requests.poll_next_unpin(context)
             {
+                if let Ok(request) = &request {
+                    pattern.record(request.id, waiting > 0);
+                }
                 group.push(request.map(|it| it.id));
                 waiting += 1;
             }
             if !group.is_empty() {
                 // An urgent keepalive may be behind a full group, so that must not be held.
-                let idle = responded_at.filter(|_| waiting < KEEPALIVES_MAX);
+                let idle =
+                    responded_at.filter(|_| pattern.allows_hold() && waiting < KEEPALIVES_MAX);
                 let idle = idle.map_or(Duration::ZERO, |it| it.elapsed());
                 groups.push_back(respond(Arc::clone(&call), group, idle));
             }

@@ -21,12 +21,12 @@ impl Renewals {
         let requests = stream::poll_fn(move |context| receiver.poll_recv(context));
         let responses = client.streaming("/etcdserverpb.Lease/LeaseKeepAlive", requests);
         let mut this = Self(sender, responses.await.expect("a stream"));
-        this.renew().await;
+        this.renew(LEASE).await;
         this
     }
 
-    async fn renew(&mut self) {
-        let request = pb::LeaseKeepAliveRequest { id: LEASE };
+    async fn renew(&mut self, id: i64) {
+        let request = pb::LeaseKeepAliveRequest { id };
         self.0.send(request).await.expect("an open stream");
         let response = self.1.message().await.expect("no error");
         assert_eq!(response.expect("a response").ttl, 600);
@@ -48,7 +48,7 @@ async fn the_keepalives_of_idle_streams_share_entries() {
     // Without a hold, each would find no batch in flight, and get an entry of its own.
     let renew = async |(mut stream, position): (Renewals, u64)| {
         sleep(Duration::from_millis(600 + 20 * position)).await;
-        stream.renew().await;
+        stream.renew(LEASE).await;
     };
     join_all(streams.into_iter().zip(0..).map(renew)).await;
     let entries = raft_index(&client).await - before;
@@ -63,8 +63,25 @@ async fn a_stream_that_renews_without_a_pause_is_not_held() {
     // With holds of 250 ms, these would outlast the timeout.
     let renewals = async {
         for _ in 0..5 * TIMEOUT.as_secs() {
-            stream.renew().await;
+            stream.renew(LEASE).await;
         }
     };
     timeout(TIMEOUT, renewals).await.expect("no holds");
+}
+
+#[tokio::test]
+async fn streams_that_renew_several_leases_in_turn_are_not_held() {
+    let (_server, client) = start_with_client(&[]).await;
+    grant(&client, LEASE, 600).await;
+    grant(&client, LEASE + 1, 600).await;
+    let streams = join_all((0..40).map(|_| Renewals::open(&client))).await;
+    sleep(Duration::from_millis(600)).await;
+    // With holds of up to 250 ms, these would take 10 s.
+    let renewals = async {
+        for mut stream in streams {
+            stream.renew(LEASE + 1).await;
+        }
+    };
+    let limit = Duration::from_secs(8);
+    timeout(limit, renewals).await.expect("no holds");
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorate_core::replica::{Input, RequestOptions};
-use quorate_core::store::v3::{Call, KeyRange, Notification, Outcome, WatchUpdate};
+use quorate_core::store::v3::{Call, KeyRange, Notification, Outcome, Request, WatchUpdate};
 use quorate_core::store::{Command, Header};
 use quorate_core::{EndReason, RequestId, V2Index, WatchId};
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,15 +24,29 @@ use crate::trace::{self, labels};
 use crate::workload::client::StreamKind;
 use crate::workload::v3;
 use crate::world::Simulation;
+use crate::world::member::node::Process;
 use crate::world::session::task_of;
 use crate::world::storage::Evaluated;
 
 /// Converts a watcher's credit from events to bytes.
 const EVENT_BYTES: u32 = 250;
 
-/// For how long the stream of a keepalive has been idle. The ID selects it, which needs no draw.
-const fn stream_idle(request: RequestId) -> Duration {
-    Duration::from_millis(match request.0 % 5 {
+/// For how long the stream of a keepalive has been idle, as far as that may cause a hold. All
+/// keepalives of a process share one stream. The ID selects the time, which needs no draw.
+fn stream_idle(process: &mut Process, id: RequestId, request: &Request) -> Duration {
+    let leases = if let Request::Renew(leases) = request {
+        leases.as_slice()
+    } else if let Request::KeepAlive(lease) = request {
+        std::slice::from_ref(lease)
+    } else {
+        return Duration::ZERO;
+    };
+    let unanswered = process.replica.holdings().keepalives;
+    for (position, &lease) in leases.iter().enumerate() {
+        (process.renewal_pattern).record(lease, unanswered + position > 0);
+    }
+    Duration::from_millis(match id.0 % 5 {
+        _ if !process.renewal_pattern.allows_hold() => 0,
         0 => 0,
         1 => 100,
         _ => 2_000,
@@ -57,6 +71,7 @@ impl Simulation {
             self.checks
                 .on_deadline(node_index, request, local, deadline);
         }
+        let stream_idle = stream_idle(process, request, &call.request);
         let replica = &mut process.replica;
         self.ctx.log(&[node_index], || {
             format!("n{node_index} < {request} {call:?}")
@@ -79,7 +94,7 @@ impl Simulation {
         let options = RequestOptions {
             failover: failover_of(request.0),
             deadline,
-            stream_idle: stream_idle(request),
+            stream_idle,
         };
         let keepalives = replica.holdings().keepalives;
         replica.handle_input_for(local, input, options);

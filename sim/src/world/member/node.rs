@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
+use quorate_core::session::RenewalPattern;
 use quorate_core::store::{Changes, SliceId};
 use quorate_core::{
     BootstrapRecord, DiskId, Index, LogId, MemberIdentity, NodeId, RecoveredState, Replica,
@@ -83,6 +84,8 @@ pub(crate) struct Process {
     pub effects_until_crash: Option<u64>,
     /// Whether it crashes during its next WAL write (P2).
     pub crashes_in_wal_write: bool,
+    /// How its clients have renewed their leases.
+    pub renewal_pattern: RenewalPattern,
     /// Whether a graceful shutdown (P10) has begun.
     pub stopping: bool,
     /// The number of requests received by this process.
@@ -301,6 +304,7 @@ impl Process {
             is_poll_scheduled: false,
             effects_until_crash: None,
             crashes_in_wal_write: false,
+            renewal_pattern: RenewalPattern::default(),
             stopping: false,
             requests_received: 0,
             cancelled: BTreeSet::new(),
