@@ -5,11 +5,12 @@
 //!
 //! Such a connection looks like one whose client has paused, and whose uploads must go on waiting.
 //! So after a silence, it gets a *probe*. A client that answers it, and still sends no body, is
-//! blocked. From then on, until its last upload ends:
+//! blocked.
 //!
-//! - An upload takes no turn. It is charged one copy while it arrives, and the others afterwards.
-//! - If even that does not fit, and no upload can end, the connection is *deadlocked*. The uploads
-//!   that would wait are then refused, which lets the others go on.
+//! - From then on it counts as a proxy's, so that no later burst has to wait for a probe. An upload
+//!   takes no turn. It is charged one copy while it arrives, and the others afterwards.
+//! - If even that does not fit, and no upload can end, the connection is *deadlocked*. Until its
+//!   last upload ends, those that would wait are refused, which lets the others go on.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -26,6 +27,10 @@ pub const SILENCE_MAX: Duration = Duration::from_millis(500);
 /// While other input arrives, the uploads may just wait for their turn on a slow link. But that
 /// input may also come from a proxy's other clients, so it explains a silence only for this long.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(4);
+
+/// Unblocking a connection can take several probes, and longer on a member that lags. Its uploads
+/// must not be evicted as stalled meanwhile.
+const BLOCKED_GRACE: Duration = Duration::from_secs(4);
 
 /// The time since the last part of a body has arrived on a connection.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +56,12 @@ impl Silence {
 }
 
 impl Connection {
+    /// How much later than usual one of its uploads counts as stalled.
+    pub(super) fn blocked_grace(&self) -> Duration {
+        let is_suspect = self.is_blocked || matches!(self.silence.probe, Probe::Answered(_));
+        BLOCKED_GRACE * u32::from(is_suspect)
+    }
+
     /// Call this once in each turn. Returns whether to send a probe.
     pub(super) fn follow_silence(&mut self, has_backlog: bool) -> bool {
         let is_waiting = has_backlog || self.waiting > 0;
@@ -84,7 +95,8 @@ impl<H: Clone, W> Admission<H, W> {
         match probe {
             Probe::Needless => connection.silence.probe = Probe::Due,
             Probe::Answered(at) if now.since(at) >= silence_max / 2 => {
-                (connection.is_blocked, connection.silence) = (true, Silence::since(now));
+                (connection.is_proxy, connection.is_blocked) = (true, true);
+                connection.silence = Silence::since(now);
                 self.unblock(now, self.accounts[id.0].connection, is_quiet);
             }
             Probe::Due | Probe::Sent | Probe::Answered(_) => {}

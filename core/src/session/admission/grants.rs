@@ -17,7 +17,7 @@ impl<H: Clone, W> Admission<H, W> {
     /// may not overtake those that wait.
     #[must_use]
     pub fn take(&mut self, now: Instant, id: AccountId, kind: ChargeKind, bytes: usize) -> bool {
-        if kind == ChargeKind::Upload && self.connection(id).is_blocked {
+        if kind == ChargeKind::Upload && self.connection(id).is_proxy {
             return self.grant_one_copy(id, bytes);
         }
         let lane = self.lane(id, kind);
@@ -231,8 +231,8 @@ impl<H: Clone, W> Admission<H, W> {
 
     pub(super) fn grant_waiting(&mut self, now: Instant, place: QueuePlace) -> bool {
         let Waiter { account, bytes, .. } = self.queue[&place];
-        let is_blocked = self.connection(account).is_blocked;
-        let is_granted = match place.lane.kind == ChargeKind::Upload && is_blocked {
+        let is_proxy = self.connection(account).is_proxy;
+        let is_granted = match place.lane.kind == ChargeKind::Upload && is_proxy {
             true => self.grant_one_copy(account, bytes),
             false => self.grant(now, account, place.lane, bytes),
         };

@@ -10,7 +10,7 @@
 //! | 12.5 | Any charge of a connection that holds little |
 //! | 13 | A keepalive stream, or any charge of a user or address with under half of the budget |
 //! | 13 | An upload of up to 1/32 of the budget, if its connection bursts and has one in progress |
-//! | 13 | One copy of an upload on a [blocked](super::blocking) connection |
+//! | 13 | One copy of an upload on a [proxy's](super::blocking) connection |
 //! | 13.5 | A keepalive stream of a connection that has had one before |
 //! | 14 | A new connection; a request or message of up to 1/32 of the budget |
 //! | 15 | A login or probe; one upload, and the rest of those that have begun |

@@ -202,6 +202,7 @@ struct Connection {
     has_allowance: bool,
     is_held_back: bool,
     /// See [`blocking`].
+    is_proxy: bool,
     is_blocked: bool,
     is_deadlocked: bool,
     silence: blocking::Silence,
@@ -297,6 +298,7 @@ impl<H: Clone, W> Admission<H, W> {
             waiting: 0,
             has_allowance: false,
             is_held_back: false,
+            is_proxy: false,
             is_blocked: false,
             is_deadlocked: false,
             silence: blocking::Silence::since(now),

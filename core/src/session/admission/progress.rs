@@ -201,7 +201,8 @@ impl<H: Clone, W> Admission<H, W> {
             Some((transfer, flow)) if flow.bytes - transfer.moved_before > due => flow.at,
             Some(_) | None => connection.read_at,
         };
-        since.max(moved_at) + excused
+        let is_upload = Self::is_receiving(account) && !account.is_lasting;
+        since.max(moved_at) + excused + connection.blocked_grace() * u32::from(is_upload)
     }
 
     /// Notes the owners with a slow transfer that goes on, and will free memory at its end.

@@ -157,28 +157,33 @@ impl Scenario {
         }
         if draw.one_in(4) {
             // The bodies exceed their windows, and their copies exceed the budget.
-            let (bytes, count) = *draw.pick(&[
+            let (bytes, count): (usize, usize) = *draw.pick(&[
                 (100_000, 500),
                 (400_000, 120),
                 (1_000_000, 11),
                 (1_000_000, 100),
+                (1_000_000, 300),
                 (1_400_000, 40),
                 (1_400_000, 150),
                 (10_000_000, 6),
             ]);
             let is_proxy = draw.percent(80);
-            clients.push(Client {
+            let connections = *draw.pick(&[1, 1, 2, 8]);
+            let calls = vec![Call::Put(bytes); count.div_ceil(connections)];
+            let total = bytes * calls.len() * connections;
+            clients.extend((0..connections).map(|_| Client {
                 is_proxy,
-                repeats_calls: is_proxy && bytes * count > 100_000_000,
+                repeats_calls: is_proxy && total > 100_000_000,
                 is_reversed: is_proxy && draw.one_in(4),
                 // Without a proxy, the same silence must not get any call refused.
                 pause: if is_proxy { 0..0 } else { 3..18 },
-                ..Client::new(vec![Call::Put(bytes); count], 10 * FAST, draw)
-            });
+                ..Client::new(calls.clone(), 10 * FAST, draw)
+            }));
+            let is_overloaded = is_proxy && draw.one_in(3);
             return Self {
                 budget_bytes: 128 << 20,
-                is_overloaded: false,
-                lag: Duration::ZERO,
+                is_overloaded,
+                lag: Duration::from_millis(250) * u32::from(is_overloaded),
                 round_ticks: 1,
                 clients,
             };
