@@ -1,4 +1,4 @@
-//! Measures watch delivery under several kinds of load, and lease keepalives.
+//! Measures v3 watch delivery under several kinds of load, and lease keepalives.
 
 use std::io;
 
@@ -12,56 +12,41 @@ use crate::sample::{Sample, interleave};
 use crate::settings::Settings;
 use crate::{keepalives, tool};
 
-const WATCH: &str = "watch --streams=20 --watch-per-stream=10 --put-total=1000 --put-rate=1000000";
-/// Each of the 1,000 puts of `WATCH` reaches 10 watches on each of 20 streams.
-const WATCH_EVENTS: u64 = 20 * 10 * 1000;
+const WATCH: &str = "watch --streams=20 --watch-per-stream=10 --put-rate=1000000";
+/// Each put of `WATCH` reaches 10 watches on each of 20 streams.
+const EVENTS_PER_PUT: u64 = 20 * 10;
+const KEEPALIVE: &str = "lease-keepalive --conns=4 --clients=64";
 
 pub(crate) fn run(settings: &Settings) -> io::Result<String> {
     let mut rows = Vec::new();
     let streaming = settings.fan_out(1, 500);
-    // In lock step, the next put waits until every watcher has received the previous one.
-    let mut lock_step = streaming.clone();
-    lock_step.window = 1;
-    let total = settings.v3_requests;
-    let keepalive = format!("lease-keepalive --conns=4 --clients=64 --total={total}");
+    let watch = |events: u64| format!("{WATCH} --put-total={}", events.div_ceil(EVENTS_PER_PUT));
     for (members, size) in [(1, "1 member"), (3, "3 members")] {
         let mut v3 = Vec::from(Contender::v3_pair(settings, members, &Site::LOOPBACK)?);
-        let mut v2 = Vec::from(Contender::pair(settings, members)?);
-        for contenders in [&mut v3, &mut v2] {
-            contenders.extend(Contender::baseline(settings, members, &Site::LOOPBACK)?);
-        }
+        v3.extend(Contender::baseline(settings, members, &Site::LOOPBACK)?);
         // Measures `load` on quorate and etcd, and adds a row to the table.
-        let mut add =
-            |name, pair: &[Contender], load: &dyn Fn(&Contender) -> io::Result<Sample>| {
-                println!("{size}, {name}");
-                let samples = interleave(settings.rounds, pair, load)?;
-                let rates = Rate.compare(&samples[0], &samples[1]);
-                let baseline = settings.baseline_cell(Rate, &samples);
-                rows.push(format!("{size}, {name} | {rates}{baseline}"));
-                io::Result::Ok(())
-            };
-        add(
-            "v3 `benchmark watch`, 20 streams of 10 watches",
-            &v3,
-            &|it| tool::run(settings, it, it.cluster.leader()?, WATCH, WATCH_EVENTS),
-        )?;
-        add("v3, 500 watchers", &v3, &|it| {
-            it.measure(Api::V3, &streaming)
+        let mut add = |name, load: &dyn Fn(&Contender) -> io::Result<Sample>| {
+            println!("{size}, {name}");
+            let samples = interleave(settings.rounds, &v3, load)?;
+            let rates = Rate.compare(&samples[0], &samples[1]);
+            let baseline = settings.baseline_cell(Rate, &samples);
+            rows.push(format!("{size}, {name} | {rates}{baseline}"));
+            io::Result::Ok(())
+        };
+        add("`benchmark watch`, 20 streams of 10 watches", &|it| {
+            tool::run_long(settings, it, watch)
         })?;
-        add("v3, 500 watchers in lock step", &v3, &|it| {
-            it.measure(Api::V3, &lock_step)
+        add("500 watchers", &|it| it.measure(Api::V3, &streaming))?;
+        add("`benchmark lease-keepalive`, 64 clients", &|it| {
+            tool::run_long(settings, it, |total| format!("{KEEPALIVE} --total={total}"))
         })?;
-        add("v2, 500 watchers in lock step", &v2, &|it| {
-            it.measure(Api::V2, &lock_step)
-        })?;
-        add("v3 `benchmark lease-keepalive`, 64 clients", &v3, &|it| {
-            tool::run(settings, it, it.cluster.leader()?, &keepalive, total)
-        })?;
-        add("v3, keepalives of 10,000 leases on 4 streams", &v3, &|it| {
+        add("keepalives of 10,000 leases on 4 streams", &|it| {
             keepalives::run(it, settings.duration)
         })?;
     }
-    let method = format!("Medians of {} rounds.", settings.rounds);
+    let (rounds, duration) = (settings.rounds, tool::DURATION_MIN);
+    let method =
+        format!("Medians of {rounds} rounds. Those of etcd's tool last at least {duration:?}.");
     let baseline = settings.baseline_heading();
     let heading = format!("Workload | quorate | etcd | Ratio{baseline}");
     Ok([table(&heading, &rows), method].join("\n"))

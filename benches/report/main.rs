@@ -22,6 +22,7 @@ mod network;
 mod no_op;
 mod overload;
 mod page;
+mod quiet;
 mod reconnects;
 mod sample;
 mod scaling;
@@ -87,6 +88,7 @@ fn update(section: Section, name: &str, settings: &Settings) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         Section::Headline | Section::Network | Section::Failover => return network::isolate(name),
         Section::Kubernetes => kubernetes::run,
+        Section::Quiet => quiet::run,
         Section::Events => events::run,
         Section::Values => values::run,
         Section::V2 => v2::requests,

@@ -16,6 +16,8 @@ pub(crate) enum Section {
     /// Three members, in runs of at least 30 s
     #[cfg(target_os = "linux")]
     Headline,
+    /// CPU time of single requests, events and keepalives
+    Quiet,
     /// Throughput, latency and CPU time of the v2 API
     V2,
     /// The same for v3, under etcd's benchmark tool
@@ -84,7 +86,7 @@ pub(crate) struct Settings {
     /// Length of a run
     #[arg(long, default_value = "1.5s", value_parser = values::duration)]
     pub(crate) duration: Duration,
-    /// Requests in a run of etcd's benchmark tool
+    /// Requests in a short run of etcd's benchmark tool
     #[arg(long, default_value_t = 15_000, value_parser = value_parser!(u64).range(1..))]
     pub(crate) v3_requests: u64,
     /// Keys in a large store; a small one has a hundredth of that

@@ -2,12 +2,36 @@
 
 use std::io;
 use std::process::Command;
+use std::time::Duration;
 
 use quorate_benches::server::Server;
 
 use crate::contender::Contender;
 use crate::sample::Sample;
 use crate::settings::Settings;
+
+/// A run of a second would miss checkpoints and garbage collections.
+pub(crate) const DURATION_MIN: Duration = Duration::from_secs(10);
+
+/// Runs a load on the leader for at least `DURATION_MIN`. The tool takes only a number of requests
+/// or events, for which `arguments` must give its command line. Shorter runs find that number.
+pub(crate) fn run_long(
+    settings: &Settings,
+    contender: &Contender,
+    arguments: impl Fn(u64) -> String,
+) -> io::Result<Sample> {
+    let (leader, mut total) = (contender.cluster.leader()?, settings.v3_requests);
+    loop {
+        let sample = run(settings, contender, leader, &arguments(total), total)?;
+        let took = Duration::from_secs_f64(total as f64 / sample.rate);
+        if took >= DURATION_MIN {
+            return Ok(sample);
+        }
+        // A tenth more, since the next run may be faster.
+        let percent = 110 * DURATION_MIN.as_micros() / took.as_micros().max(1);
+        total = total * u64::try_from(percent).map_err(io::Error::other)? / 100 + 1;
+    }
+}
 
 /// Sends the load of `arguments`, which has `total` requests or events, to `member`.
 pub(crate) fn run(

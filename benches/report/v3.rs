@@ -39,15 +39,8 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
             let label = format!("{size}, {name}");
             println!("{label}");
             let samples = interleave(settings.rounds, &contenders, |contender| {
-                let total = settings.v3_requests;
-                let command = format!("{name} --conns=4 --clients=64 --total={total} {arguments}");
-                tool::run(
-                    settings,
-                    contender,
-                    contender.cluster.leader()?,
-                    &command,
-                    total,
-                )
+                let command = |n| format!("{name} --conns=4 --clients=64 --total={n} {arguments}");
+                tool::run_long(settings, contender, command)
             })?;
             // The samples are those of quorate, etcd, the no-op server and the baseline, if any.
             for metric in [Rate, Cpu] {
@@ -63,11 +56,8 @@ pub(crate) fn requests(settings: &Settings) -> io::Result<String> {
     }
     let baseline = settings.baseline_heading();
     let heading = format!("Workload | Measure | quorate | {etcd} | Ratio | No-op ratio{baseline}");
-    let requests = count(settings.v3_requests);
-    let method = format!(
-        "Medians of {} rounds of {requests} requests.",
-        settings.rounds
-    );
+    let (rounds, duration) = (settings.rounds, tool::DURATION_MIN);
+    let method = format!("Medians of {rounds} rounds of at least {duration:?}.");
     Ok([chart.save(settings, "v3")?, table(&heading, &rows), method].join("\n"))
 }
 
