@@ -17,7 +17,7 @@ use core::slice;
 
 use super::expiry::tick_min;
 use super::v3::command;
-use super::{Impairment, Output, Replica, Reply, ReplyBody};
+use super::{Impairment, KeepaliveStream, Output, Replica, Reply, ReplyBody};
 use crate::ids::{Index, RequestId};
 use crate::protocol::{MessageBody, RequestError};
 use crate::store::v3::{Call, Request};
@@ -186,8 +186,12 @@ impl Replica {
     ///
     /// A hold lasts at most half as long as the stream was idle, so that it hardly slows down a
     /// client that renews without a pause.
+    ///
+    /// On a stream that renews in turn, holds add up and delay the client's other leases, which
+    /// this member cannot know. So it is held only while no lease at all ends much earlier than a
+    /// renewed one would: the client then needs at most a tenth of any TTL for a round.
     fn hold_end(&self, now: Instant, request: RequestId, leases: &Leases) -> Option<Instant> {
-        let idle = self.requests.stream_idle(request);
+        let KeepaliveStream { idle, is_in_turn } = self.requests.stream(request);
         let periods = core::iter::successors(Some(HOLD_MAX), |&it| Some(it / 2));
         let period = (periods.take_while(|&it| it >= HOLD_MIN)).find(|&it| it <= idle / 2)?;
         // A member that lacks entries, or has applied none for a tick, may underestimate cluster
@@ -201,14 +205,25 @@ impl Replica {
             tick_min(&self.config) * NEAR_TICKS,
         );
         let is_far = |&id: &i64| {
-            let lease = self.store.v3_lease(id);
-            lease.is_some_and(|it| it.deadline.since(time) >= near.max(it.granted / 2))
+            let Some(lease) = self.store.v3_lease(id) else {
+                return false;
+            };
+            let (deadline, least) = match is_in_turn {
+                true => (self.earliest_v3_deadline(), lease.granted / 10 * 9),
+                false => (Some(lease.deadline), lease.granted / 2),
+            };
+            deadline.is_some_and(|it| it.since(time) >= near.max(least))
         };
         // Holds end at multiples of their period in cluster time, and so together on all members.
         let elapsed = time.since(ClusterTime::ZERO).as_nanos() % period.as_nanos();
         let multiple = time + (period - Duration::from_nanos(elapsed.try_into().ok()?));
         let end = self.raft.reaches(multiple).min(now + period);
         (is_current && leases.ids().iter().all(is_far)).then_some(end)
+    }
+
+    fn earliest_v3_deadline(&self) -> Option<ClusterTime> {
+        let earliest = self.store.v3_due_from(ClusterTime::ZERO).next();
+        earliest.map(|(deadline, _)| deadline)
     }
 
     /// Proposes the waiting keepalives if they are due, and returns whether they were.

@@ -21,9 +21,17 @@ pub struct RequestOptions {
     /// When the client gives up. From then on, this member neither appends nor forwards the write.
     /// A copy that it has already sent can still commit.
     pub deadline: Option<Instant>,
-    /// For a keepalive, the time since its stream's last response. The member may delay the
-    /// keepalive by half of that and at most 250 ms, so that it shares a log entry with others.
-    pub stream_idle: Duration,
+    /// The stream of a keepalive.
+    pub stream: KeepaliveStream,
+}
+
+/// What decides whether the member may delay a keepalive, so that it shares a log entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeepaliveStream {
+    /// The time since its last response. The delay is at most half of that, and at most 250 ms.
+    pub idle: Duration,
+    /// Whether it has renewed several leases, each after the response to the last.
+    pub is_in_turn: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -81,9 +89,9 @@ impl Requests {
         record.map(|it| it.options.failover).unwrap_or_default()
     }
 
-    pub(super) fn stream_idle(&self, request: RequestId) -> Duration {
+    pub(super) fn stream(&self, request: RequestId) -> KeepaliveStream {
         let record = self.records.get(request);
-        record.map(|it| it.options.stream_idle).unwrap_or_default()
+        record.map(|it| it.options.stream).unwrap_or_default()
     }
 
     pub(super) fn is_overdue(&self, now: Instant, request: RequestId) -> bool {

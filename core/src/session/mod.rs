@@ -11,7 +11,7 @@
 //! | [`WatchGuard`] | When a v2 watch has lost its permission |
 //! | [`WatchSet`] | Credit and progress requests for the v3 watches that share a queue |
 //! | [`WatchSession`] | The responses of one v3 Watch call: IDs, order and revocation |
-//! | [`Renewal`], [`RenewalPattern`] | The request for a stream's keepalives, and whether it waits |
+//! | [`Renewal`], [`RenewalPattern`] | The request for a stream's keepalives, and how they arrive |
 //! | [`Admission`] | When a client gets memory, and which clients lose theirs |
 //! | [`Quotas`], [`Rates`] | Whether a write fits its prefix, and when a request may start |
 //! | [`Allowance`] | How much an HTTP/2 connection may send |

@@ -1,5 +1,5 @@
-//! Combines the keepalives that arrive together on one stream into one request, and decides whether
-//! the member may hold it for others to join.
+//! Combines the keepalives that arrive together on one stream into one request, and follows how
+//! its client sends them.
 
 use alloc::vec::Vec;
 
@@ -45,10 +45,8 @@ impl Renewal {
     }
 }
 
-/// What a stream has shown of the way in which its client renews leases.
-///
-/// A client may await each response before it renews its next lease. Holding one keepalive then
-/// delays all its others, whose deadlines the member cannot know, and these delays add up.
+/// What a stream has shown of the way in which its client renews leases. See
+/// [`KeepaliveStream`](crate::replica::KeepaliveStream).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RenewalPattern {
     /// It has sent no keepalive.
@@ -71,11 +69,5 @@ impl RenewalPattern {
             Self::OneLease(only) if only != id => Self::InTurn,
             Self::OneLease(_) | Self::InTurn | Self::Pipelined => *self,
         };
-    }
-
-    /// Whether a hold would delay no other lease of the client.
-    #[must_use]
-    pub const fn allows_hold(self) -> bool {
-        matches!(self, Self::OneLease(_) | Self::Pipelined)
     }
 }

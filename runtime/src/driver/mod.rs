@@ -248,7 +248,7 @@ impl Driver {
         let options = RequestOptions {
             failover: mail.failover(),
             deadline: mail.deadline().map(|it| self.clock.instant(it)),
-            stream_idle: mail.stream_idle(),
+            stream: mail.keepalive_stream(),
         };
         let input = match mail {
             Mail::Propose { command, reply, .. } => Input::Propose {

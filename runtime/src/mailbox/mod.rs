@@ -174,11 +174,11 @@ impl Mail {
         }
     }
 
-    pub(crate) const fn stream_idle(&self) -> Duration {
-        if let Self::V3(v3::V3Mail::Call { stream_idle, .. }) = self {
-            *stream_idle
+    pub(crate) fn keepalive_stream(&self) -> replica::KeepaliveStream {
+        if let Self::V3(v3::V3Mail::Call { stream, .. }) = self {
+            *stream
         } else {
-            Duration::ZERO
+            replica::KeepaliveStream::default()
         }
     }
 

@@ -49,7 +49,7 @@ pub(crate) enum V3Mail {
         reply: V3Reply,
         failover: Failover,
         deadline: Option<std::time::Instant>,
-        stream_idle: std::time::Duration,
+        stream: quorate_core::replica::KeepaliveStream,
     },
     Cache(Box<View>),
     /// Opens the watch stream with this ID. Flow control in its watches bounds the channel.

@@ -13,10 +13,11 @@ pub(crate) mod v3;
 pub(crate) mod watch_stream;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use quorate_core::membership::Membership;
 use quorate_core::raft::Entry;
+use quorate_core::replica::KeepaliveStream;
 use quorate_core::store::{Body, Command, Filter, Header, Query, Response};
 use quorate_core::{Failover, Index, Replica, RequestError, V2Index};
 use tokio::runtime::Handle;
@@ -38,7 +39,7 @@ pub struct Node {
     shared: Arc<Shared>,
     failover: Failover,
     deadline: Option<Instant>,
-    stream_idle: Duration,
+    stream: KeepaliveStream,
 }
 
 impl Node {
@@ -47,7 +48,7 @@ impl Node {
             shared,
             failover: Failover::default(),
             deadline: None,
-            stream_idle: Duration::ZERO,
+            stream: KeepaliveStream::default(),
         }
     }
 

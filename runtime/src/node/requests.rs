@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use quorate_core::replica::ReplyBody;
+use quorate_core::replica::{KeepaliveStream, ReplyBody};
 use quorate_core::store::v3::Call;
 use quorate_core::store::{
     Body, ColdKey, Consistency, Filter, Header, Member, Path, Query, Response, Snapshot, Store,
@@ -46,12 +46,12 @@ impl Node {
         Self { deadline, ..self }
     }
 
-    /// Returns a handle for the keepalives of a stream whose last response was `stream_idle` ago.
-    /// The member may delay them by a part of that time, so that they share a log entry.
+    /// Returns a handle for the keepalives of a `stream`. The member may delay them by a part of
+    /// its idle time, so that they share a log entry.
     #[must_use]
-    pub fn with_stream_idle(&self, stream_idle: Duration) -> Self {
+    pub fn with_keepalive_stream(&self, stream: KeepaliveStream) -> Self {
         Self {
-            stream_idle,
+            stream,
             ..self.clone()
         }
     }

@@ -74,7 +74,7 @@ impl Node {
             reply,
             failover: self.failover,
             deadline: self.deadline,
-            stream_idle: self.stream_idle,
+            stream: self.stream,
         }))?;
         Ok(async move {
             let (term, outcome) = response.await.map_err(|_| RequestError::Dropped)??;

@@ -3,7 +3,7 @@
 use std::ops::{Deref, DerefMut};
 
 use quorate_core::membership::{ClusterFormat, ClusterOptions, ClusterSecret};
-use quorate_core::replica::{Input, Output, RequestOptions};
+use quorate_core::replica::{Input, KeepaliveStream, Output, RequestOptions};
 use quorate_core::store::v3::Call;
 use quorate_core::store::{Command, Consistency, Filter, Query, Store};
 use quorate_core::{
@@ -104,8 +104,8 @@ pub(crate) struct Member {
     pub(crate) failover: Failover,
     /// The deadline of the requests that follow.
     pub(crate) client_deadline: Option<Instant>,
-    /// For how long the streams of the keepalives that follow have been idle.
-    pub(crate) stream_idle: Duration,
+    /// The stream of the keepalives that follow.
+    pub(crate) stream: KeepaliveStream,
     pub(crate) write_completion: Completion,
     pub(crate) checkpoint_completion: Completion,
     /// The options for the next restart.
@@ -147,7 +147,7 @@ impl Member {
             outputs: Outputs::default(),
             failover: Failover::default(),
             client_deadline: None,
-            stream_idle: Duration::ZERO,
+            stream: KeepaliveStream::default(),
             write_completion: Completion::Immediate,
             checkpoint_completion: Completion::Immediate,
             options,
@@ -185,7 +185,7 @@ impl Member {
         let options = RequestOptions {
             failover: self.failover,
             deadline: self.client_deadline,
-            stream_idle: self.stream_idle,
+            stream: self.stream,
         };
         (self.driver.replica).handle_input_for(self.now, input, options);
     }

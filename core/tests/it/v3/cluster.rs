@@ -143,7 +143,7 @@ fn routine_keepalives_of_all_members_are_proposed_together() {
     let mut requests = Vec::new();
     for _ in 0..50 {
         for member in members {
-            cluster.member(member).stream_idle = Duration::from_secs(20);
+            cluster.member(member).stream.idle = Duration::from_secs(20);
             requests.push(cluster.submit_v3(member, Request::KeepAlive(1)));
         }
         cluster.run_for(millis(20));
@@ -174,7 +174,7 @@ fn only_a_routine_keepalive_is_held_and_no_longer_than_its_stream_allows() {
         cluster.grant(leader, 1, ttl);
         cluster.run_for(millis(age));
         let member = cluster.member(leader);
-        member.stream_idle = millis(idle);
+        member.stream.idle = millis(idle);
         let holds = (0..250).map(|_| {
             let request = member.call(Request::KeepAlive(1));
             let until = member.replica.holdings().keepalives_held_until;
@@ -190,13 +190,30 @@ fn only_a_routine_keepalive_is_held_and_no_longer_than_its_stream_allows() {
 }
 
 #[test]
+fn a_stream_that_renews_in_turn_is_held_only_while_no_lease_could_suffer() {
+    // The TTL of another lease, and the age of both.
+    for (other_ttl, age, is_held) in [(60, 5, true), (60, 7, false), (30, 0, false)] {
+        let mut cluster = Cluster::new(1);
+        let [leader] = cluster.leader_first();
+        cluster.grant(leader, 1, 60);
+        cluster.grant(leader, 2, other_ttl);
+        cluster.run_for(Duration::from_secs(age));
+        let member = cluster.member(leader);
+        (member.stream.idle, member.stream.is_in_turn) = (millis(1_000), true);
+        member.call(Request::KeepAlive(1));
+        let until = member.replica.holdings().keepalives_held_until;
+        assert_eq!(until.is_some(), is_held, "{other_ttl} s, after {age} s");
+    }
+}
+
+#[test]
 fn a_write_or_an_urgent_keepalive_ends_a_hold() {
     for next in [Request::Kv(put("a", "")), Request::KeepAlive(2)] {
         let mut cluster = Cluster::new(1);
         let [leader] = cluster.leader_first();
         cluster.grant(leader, 1, 60);
         let member = cluster.member(leader);
-        member.stream_idle = Duration::from_secs(20);
+        member.stream.idle = Duration::from_secs(20);
         member.call(Request::KeepAlive(1));
         member.poll();
         assert_eq!(member.replica.holdings().keepalives, 1);

@@ -8,6 +8,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, FuturesOrdered};
 use quorate_core::RequestError;
 use quorate_core::replica::Impairment;
+use quorate_core::replica::KeepaliveStream;
 use quorate_core::session::{Permit, Renewal, RenewalPattern};
 use quorate_core::store::v3::{Error, Reply, Request};
 use quorate_proto as pb;
@@ -81,10 +82,12 @@ pub(crate) fn keep_alive(
             }
             if !group.is_empty() {
                 // An urgent keepalive may be behind a full group, so that must not be held.
-                let idle =
-                    responded_at.filter(|_| pattern.allows_hold() && waiting < KEEPALIVES_MAX);
-                let idle = idle.map_or(Duration::ZERO, |it| it.elapsed());
-                groups.push_back(respond(Arc::clone(&call), group, idle));
+                let idle = responded_at.filter(|_| waiting < KEEPALIVES_MAX);
+                let stream = KeepaliveStream {
+                    idle: idle.map_or(Duration::ZERO, |it| it.elapsed()),
+                    is_in_turn: pattern == RenewalPattern::InTurn,
+                };
+                groups.push_back(respond(Arc::clone(&call), group, stream));
             }
             match ready!(groups.poll_next_unpin(context)) {
                 Some(responses) => {
@@ -105,9 +108,8 @@ struct Responses {
     _charge: Charge,
 }
 
-/// Renews a group of keepalives, each a lease ID or the error from reading its request. Their
-/// stream has been `idle` since its last response.
-async fn respond(call: Arc<Call>, group: Vec<Result<i64>>, idle: Duration) -> Responses {
+/// Renews a group of keepalives, each a lease ID or the error from reading its request.
+async fn respond(call: Arc<Call>, group: Vec<Result<i64>>, stream: KeepaliveStream) -> Responses {
     let _charge = call.record.charge(group.len() * KEEPALIVE_BYTES);
     call.record.facts(|facts| {
         facts.counts.calls += group.len() as u64;
@@ -116,7 +118,7 @@ async fn respond(call: Arc<Call>, group: Vec<Result<i64>>, idle: Duration) -> Re
     // An invalid request ends the stream, so later ones must have no effect.
     let ids = Vec::from_iter(group.iter().map_while(|it| it.as_ref().ok().copied()));
     let renewal = Renewal::new(ids.clone());
-    let renewed = renew(&call, &renewal, idle).await;
+    let renewed = renew(&call, &renewal, stream).await;
     if let Ok((_, ttls)) = &renewed {
         let is_renewed = |&id: &i64| matches!(renewal.result_of(id, ttls), Some(Ok(1..)));
         count_as_held(&call, ids.into_iter().filter(is_renewed));
@@ -142,14 +144,14 @@ async fn respond(call: Arc<Call>, group: Vec<Result<i64>>, idle: Duration) -> Re
 async fn renew(
     call: &Call,
     renewal: &Renewal,
-    idle: Duration,
+    stream: KeepaliveStream,
 ) -> Result<(V3Header, Vec<Result<i64, Error>>)> {
     // A client that only sends keepalives must not lose its login to the idle timeout.
     call.renew_token()?;
     if renewal.is_empty() {
         return Ok(Default::default());
     }
-    let node = call.node.with_stream_idle(idle);
+    let node = call.node.with_keepalive_stream(stream);
     let submit = |permit: Permit| {
         let (request, admitted) = permit.into_call(renewal.request());
         node.v3(request, admitted)

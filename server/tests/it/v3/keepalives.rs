@@ -70,10 +70,11 @@ async fn a_stream_that_renews_without_a_pause_is_not_held() {
 }
 
 #[tokio::test]
-async fn streams_that_renew_several_leases_in_turn_are_not_held() {
+async fn streams_that_renew_in_turn_are_not_held_beside_a_shorter_lease() {
     let (_server, client) = start_with_client(&[]).await;
     grant(&client, LEASE, 600).await;
     grant(&client, LEASE + 1, 600).await;
+    grant(&client, LEASE + 2, 300).await;
     let streams = join_all((0..40).map(|_| Renewals::open(&client))).await;
     sleep(Duration::from_millis(600)).await;
     // With holds of up to 250 ms, these would take 10 s.

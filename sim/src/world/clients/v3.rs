@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use quorate_core::replica::{Input, RequestOptions};
+use quorate_core::replica::{Input, KeepaliveStream, RequestOptions};
+use quorate_core::session::RenewalPattern;
 use quorate_core::store::v3::{Call, KeyRange, Notification, Outcome, Request, WatchUpdate};
 use quorate_core::store::{Command, Header};
 use quorate_core::{EndReason, RequestId, V2Index, WatchId};
@@ -31,26 +32,27 @@ use crate::world::storage::Evaluated;
 /// Converts a watcher's credit from events to bytes.
 const EVENT_BYTES: u32 = 250;
 
-/// For how long the stream of a keepalive has been idle, as far as that may cause a hold. All
-/// keepalives of a process share one stream. The ID selects the time, which needs no draw.
-fn stream_idle(process: &mut Process, id: RequestId, request: &Request) -> Duration {
+/// All keepalives of a process share one stream. The ID selects its idle time, which needs no draw.
+fn keepalive_stream(process: &mut Process, id: RequestId, request: &Request) -> KeepaliveStream {
     let leases = if let Request::Renew(leases) = request {
         leases.as_slice()
     } else if let Request::KeepAlive(lease) = request {
         std::slice::from_ref(lease)
     } else {
-        return Duration::ZERO;
+        return KeepaliveStream::default();
     };
     let unanswered = process.replica.holdings().keepalives;
     for (position, &lease) in leases.iter().enumerate() {
         (process.renewal_pattern).record(lease, unanswered + position > 0);
     }
-    Duration::from_millis(match id.0 % 5 {
-        _ if !process.renewal_pattern.allows_hold() => 0,
-        0 => 0,
-        1 => 100,
-        _ => 2_000,
-    })
+    KeepaliveStream {
+        idle: Duration::from_millis(match id.0 % 5 {
+            0 => 0,
+            1 => 100,
+            _ => 2_000,
+        }),
+        is_in_turn: process.renewal_pattern == RenewalPattern::InTurn,
+    }
 }
 
 impl Simulation {
@@ -71,7 +73,7 @@ impl Simulation {
             self.checks
                 .on_deadline(node_index, request, local, deadline);
         }
-        let stream_idle = stream_idle(process, request, &call.request);
+        let stream = keepalive_stream(process, request, &call.request);
         let replica = &mut process.replica;
         self.ctx.log(&[node_index], || {
             format!("n{node_index} < {request} {call:?}")
@@ -94,7 +96,7 @@ impl Simulation {
         let options = RequestOptions {
             failover: failover_of(request.0),
             deadline,
-            stream_idle,
+            stream,
         };
         let keepalives = replica.holdings().keepalives;
         replica.handle_input_for(local, input, options);
@@ -103,7 +105,7 @@ impl Simulation {
             && holdings.keepalives > keepalives
         {
             self.checks.cover_if(true, Mark::KeepaliveHeld);
-            liveness::check_hold(node_index, until.since(local), options.stream_idle)?;
+            liveness::check_hold(node_index, until.since(local), stream.idle)?;
         }
         self.request_poll(node_index)
     }
