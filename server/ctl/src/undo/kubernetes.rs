@@ -33,6 +33,16 @@ pub(super) enum Controllers {
     Running,
 }
 
+impl Controllers {
+    /// The question before the writes.
+    pub(super) const fn question(self) -> &'static str {
+        match self {
+            Self::Irrelevant | Self::Running => "Apply these changes?",
+            Self::NotSeen => "Is every kube-controller-manager stopped? Yes applies these changes.",
+        }
+    }
+}
+
 pub(super) async fn check(client: &Client, writes: &[&Edit]) -> Result<Controllers, CallError> {
     let targets = || {
         let edits = writes.iter();
@@ -42,7 +52,14 @@ pub(super) async fn check(client: &Client, writes: &[&Edit]) -> Result<Controlle
         return Ok(Controllers::Irrelevant);
     };
     let controllers = match is_running(client, key).await {
-        Ok(false) => Controllers::NotSeen,
+        Ok(false) => {
+            errln!(
+                "Warning: no kube-controller-manager renews its Lease, but one with \
+                 --leader-elect=false has none. Unless all are stopped, the restored objects may \
+                 be deleted again."
+            );
+            Controllers::NotSeen
+        }
         Ok(true) => {
             errln!(
                 "Warning: kube-controller-manager is running, and its garbage collector may delete \

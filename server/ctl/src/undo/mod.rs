@@ -123,7 +123,7 @@ impl Undo {
         let mut result = Ok(());
         if !self.dry_run && !writes.is_empty() {
             if !self.yes {
-                crate::options::confirm("Apply these changes?", "written")?;
+                crate::options::confirm(controllers.question(), "written")?;
             }
             let wait = self.settle.unwrap_or(settle::default_wait(controllers));
             let v2_keys = V2Keys::find(options, &self.keys, &writes).await;

@@ -356,6 +356,22 @@ async fn lock_keys_are_restored_only_on_request() {
 }
 
 #[tokio::test]
+async fn without_a_lease_the_undo_asks_whether_the_controllers_are_stopped() {
+    let (_server, ctl, client) = with_client(&[]).await;
+    let key = "/registry/pods/shop/a";
+    put(&client, key, "pod").await;
+    delete(&client, key, "").await;
+    let question = "Is every kube-controller-manager stopped?";
+    ctl.rejects("undo /registry/ --to 2", question).await;
+    assert!(get(&client, key).await.is_none());
+    ctl.warns(
+        "undo /registry/ --to 2 -y --settle 1ms",
+        "--leader-elect=false",
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn a_running_controller_manager_is_named_first_and_its_deletions_fail_the_undo() {
     let (_server, ctl, client) = with_client(&[]).await;
     let object = r#"{"apiVersion":"v1","metadata":{}}"#;
