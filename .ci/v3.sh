@@ -286,6 +286,7 @@ gate_permissions() {
     need_server
     isolate
     with_old_and_new_etcd etcd/permissions.py
+    with_old_and_new_etcd etcd/access.py
 }
 
 gate_kubernetes_migration() {

@@ -6,8 +6,8 @@ use crate::options::Options;
 use crate::v2::{auth, health, keys, watch};
 use crate::v3_flags::V3Flags;
 use crate::{
-    backup, bench, dev, doctor, du, export, history, import, limit, lock, member, member_events,
-    moving, purge, rollout, setup, snapshot, top, tree, undo,
+    access, backup, bench, dev, doctor, du, export, history, import, limit, lock, member,
+    member_events, moving, purge, rollout, setup, snapshot, top, tree, undo,
 };
 
 /// Command-line client for quorate and etcd
@@ -72,6 +72,9 @@ pub(crate) enum Command {
     /// Enable or disable authentication
     #[command(subcommand)]
     Auth(auth::AuthCommand),
+    /// Export the users, roles and limits as YAML, or make the cluster match such a file
+    #[command(subcommand)]
+    Access(access::Command),
     /// Save, inspect and restore backups
     #[command(subcommand)]
     Snapshot(snapshot::Command),

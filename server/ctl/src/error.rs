@@ -24,6 +24,8 @@ pub(crate) mod exit {
     pub(crate) const LOCK_BUSY: u8 = 7;
     /// `undo` has left some keys as they were, or they were deleted again.
     pub(crate) const INCOMPLETE: u8 = 8;
+    /// `access apply --dry-run` has found a difference.
+    pub(crate) const DRIFT: u8 = 9;
 
     /// The codes to which etcdctl v3 gives another meaning.
     pub(crate) mod v3 {

@@ -13,7 +13,7 @@ const GROUPS: [(&str, &str); 7] = [
         "Cluster commands",
         "status doctor events top du limit endpoint member move-leader alarm compaction defrag",
     ),
-    ("Access control commands", "init cert user role auth"),
+    ("Access control commands", "init cert access user role auth"),
     (
         "Backup and migration commands",
         "snapshot backup move import export make-mirror",

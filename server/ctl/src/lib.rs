@@ -26,6 +26,7 @@
 
 #![forbid(unsafe_code)]
 
+mod access;
 mod archive_flags;
 mod atomic_file;
 mod backup;
@@ -111,6 +112,7 @@ impl Command {
             Self::User(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::Role(command) => command.run(options).await.map_err(Error::unprefixed),
             Self::Auth(command) => command.run(options).await.map_err(Error::unprefixed),
+            Self::Access(command) => command.run(options).await,
             Self::MoveLeader(command) => command.run(options).await,
             Self::Snapshot(command) => command.run(options).await,
             Self::Purge(command) => command.run(options).await,

@@ -99,12 +99,19 @@ impl Command {
 
 impl Subject {
     fn request(&self, method: Method) -> Request {
-        let request = Request::new(method, ROUTE);
         match &self.prefix {
-            Some(prefix) => request.query("prefix", STANDARD.encode(prefix.as_bytes())),
-            None => request.query("user", self.for_user.as_deref().unwrap_or_default()),
+            Some(prefix) => prefix_request(method, prefix.as_bytes()),
+            None => user_request(method, self.for_user.as_deref().unwrap_or_default()),
         }
     }
+}
+
+pub(crate) fn prefix_request(method: Method, prefix: &[u8]) -> Request {
+    Request::new(method, ROUTE).query("prefix", STANDARD.encode(prefix))
+}
+
+pub(crate) fn user_request(method: Method, name: &str) -> Request {
+    Request::new(method, ROUTE).query("user", name)
 }
 
 impl Set {
@@ -129,10 +136,16 @@ fn parse(response: &Response) -> Result<Rules> {
     response.admin_json()
 }
 
+/// The rules, with their use at any one member.
+pub(crate) async fn read(client: &Client) -> Result<Vec<RuleUse>> {
+    Ok(parse(&client.send(Request::get(ROUTE)).await?)?.limits)
+}
+
 /// Lists the rules with their use summed over all members, because each member counts only its own
 /// clients. Warns of a member that does not list them, since it may not enforce them either.
 async fn list(client: &Client) -> Result<Rules> {
-    let mut rules = parse(&client.send(Request::get(ROUTE)).await?)?;
+    let limits = read(client).await?;
+    let mut rules = Rules { limits };
     let members = client.members().await?;
     if members.len() == 1 {
         return Ok(rules);

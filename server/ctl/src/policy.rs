@@ -39,14 +39,14 @@ struct ListedUser {
 }
 
 #[derive(Deserialize)]
-struct ListedRole {
-    role: String,
-    permissions: ListedPermissions,
+pub(crate) struct ListedRole {
+    pub(crate) role: String,
+    pub(crate) permissions: ListedPermissions,
 }
 
 #[derive(Deserialize)]
-struct ListedPermissions {
-    kv: Role,
+pub(crate) struct ListedPermissions {
+    pub(crate) kv: Role,
 }
 
 impl ListedRole {

@@ -43,6 +43,8 @@ pub enum ErrorKind {
     NoUser,
     /// The login has a wrong user or password.
     WrongPassword,
+    /// The login is for a user who was created without a password.
+    NoPassword,
     /// The user's roles do not allow the call.
     PermissionDenied,
     /// Authentication cannot be enabled, because the user root lacks the root role.
@@ -85,6 +87,7 @@ impl ErrorKind {
             ("authentication is not enabled", ErrorKind::AuthDisabled),
             ("user name is empty", ErrorKind::NoUser),
             ("invalid user ID or password", ErrorKind::WrongPassword),
+            ("for no password user", ErrorKind::NoPassword),
             ("auth: permission denied", ErrorKind::PermissionDenied),
             ("does not have root role", ErrorKind::RootLacksRole),
             ("name already exists", ErrorKind::NameExists),
@@ -134,7 +137,7 @@ impl ErrorKind {
     pub const fn is_denial(self) -> bool {
         matches!(
             self,
-            Self::NoUser | Self::WrongPassword | Self::PermissionDenied
+            Self::NoUser | Self::WrongPassword | Self::NoPassword | Self::PermissionDenied
         )
     }
 

@@ -220,8 +220,7 @@ async fn tls_differences(
         differences.push((message, fix));
     }
     let ignores_names = |it: &Member<'_>| {
-        let reads_names = it.has("client-cert-auth", "true") || it.has("ca-file", "set");
-        etcd.reads_common_names && it.status.auth_enabled && !reads_names
+        etcd.reads_common_names && it.status.auth_enabled && !it.status.reads_common_names()
     };
     if let Some(names) = names(copy, ignores_names) {
         let message = format!("etcd's users can log in by certificate, but not at {names}");

@@ -206,6 +206,13 @@ pub struct PeerLink {
 }
 
 impl MemberStatus {
+    /// Whether the common name of a client's certificate counts as its user.
+    #[must_use]
+    pub fn reads_common_names(&self) -> bool {
+        let has = |flag: &str, value: &str| self.settings.get(flag).is_some_and(|it| it == value);
+        has("client-cert-auth", "true") || has("ca-file", "set")
+    }
+
     /// The age of a disk operation that takes long enough to make this member fall behind.
     pub(crate) fn disk_wait_seconds(&self) -> Option<f64> {
         Some(self.oldest_disk_operation_seconds).filter(|&it| it >= 1.0)

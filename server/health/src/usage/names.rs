@@ -45,6 +45,23 @@ pub fn escape(name: &[u8]) -> String {
     text
 }
 
+/// Reverses [`escape`]. `None` for any other text.
+#[must_use]
+pub fn unescape(mut text: &str) -> Option<Vec<u8>> {
+    let mut name = Vec::new();
+    while let Some((plain, rest)) = text.split_once('\\') {
+        name.extend(plain.bytes());
+        let (byte, rest) = match rest.strip_prefix('x') {
+            Some(hex) => (u8::from_str_radix(hex.get(..2)?, 16).ok()?, hex.get(2..)?),
+            None => (b'\\', rest.strip_prefix('\\')?),
+        };
+        name.push(byte);
+        text = rest;
+    }
+    name.extend(text.bytes());
+    Some(name)
+}
+
 /// Names a rule in a header, a metric's label or the log, such as `prefix /app/`. Percent-encoding
 /// leaves nothing that one of them would have to escape.
 pub fn rule_label(rule: &Rule) -> String {
@@ -68,5 +85,6 @@ mod tests {
     fn only_visible_characters_stay() {
         let name = ["é <'\\\n\x1b\u{9b}\u{202e}".as_bytes(), b"\xff"].concat();
         assert_eq!(escape(&name), r"é <'\\\x0a\x1b\xc2\x9b\xe2\x80\xae\xff");
+        assert_eq!(unescape(&escape(&name)), Some(name));
     }
 }

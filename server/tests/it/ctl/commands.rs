@@ -171,6 +171,31 @@ async fn a_unix_socket_is_an_endpoint() {
 }
 
 #[tokio::test]
+async fn a_mistyped_subcommand_gets_a_suggestion_from_its_own_level() {
+    for (line, expected) in [
+        ("endpoint helth", "'health'"),
+        ("--api v2 endpoint helth", "'health'"),
+        ("member lst", "'list'"),
+        ("access aply", "'apply'"),
+    ] {
+        let finished = Ctl(String::new()).spawn(line).finish().await;
+        assert!(finished.stderr.contains(expected), "{finished:?}");
+    }
+}
+
+#[tokio::test]
+async fn completion_offers_the_values_of_flags() {
+    let script = output_of(Command::new(ctl_program()).args(["completion", "bash"])).await;
+    for values in [
+        "simple json table",
+        "ASCEND DESCEND",
+        "read write readwrite",
+    ] {
+        assert!(script.contains(values), "{values}");
+    }
+}
+
+#[tokio::test]
 async fn completion_scripts_know_the_flags() {
     for shell in ["bash", "zsh", "fish"] {
         let script = output_of(Command::new(ctl_program()).args(["completion", shell])).await;

@@ -1,5 +1,6 @@
 //! Tests of quoratectl against real clusters. `tests/interop/etcdctl` compares it with etcdctl.
 
+mod access;
 mod bench;
 mod clocks;
 mod commands;

@@ -1,0 +1,273 @@
+//! `access`: exports a cluster's users, roles and limits as YAML, and makes a cluster match a file.
+
+mod cluster;
+mod file;
+mod plan;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use quorate_core::store::Auth;
+use quorate_tls::{PemFile, common_name};
+use quorate_util::text::counted;
+use serde_json::json;
+
+use crate::error::{Error, Result, exit};
+use crate::options::{self, Options};
+use crate::output::{self, errln, outln, printable};
+use cluster::Cluster;
+use file::{Declaration, Document};
+use plan::{PasswordChange, Planner, Step, missing};
+use rules::Rules;
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// Print the users, roles and limits as YAML, without passwords
+    Export,
+    /// Make the cluster match a file, after showing the difference
+    Apply(Apply),
+}
+
+#[derive(Args)]
+pub(crate) struct Apply {
+    /// The YAML file, or - for standard input
+    file: PathBuf,
+    /// Delete the users, roles and limits that the file lacks, and let it disable authentication
+    #[arg(long)]
+    prune: bool,
+    /// Show the difference, change nothing, and exit with 9 if there is one
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask before changing anything
+    #[arg(long, short)]
+    yes: bool,
+}
+
+impl Command {
+    pub(crate) async fn run(self, options: &Options) -> Result<()> {
+        match self {
+            Self::Export => export(options).await,
+            Self::Apply(command) => command.run(options).await,
+        }
+    }
+}
+
+async fn export(options: &Options) -> Result<()> {
+    let cluster = Cluster::connect(options).await?;
+    let document = Document::new(&cluster.rules().await?, cluster.has_limits());
+    let yaml = serde_norway::to_string(&document).map_err(Error::new)?;
+    options.print(yaml.strip_suffix('\n').unwrap_or(&yaml), &document);
+    Ok(())
+}
+
+impl Apply {
+    async fn run(self, options: &Options) -> Result<()> {
+        let in_file = |error| Error::new(format!("{}: {error}", self.file.display()));
+        let mut file = Declaration::read(&self.file).map_err(in_file)?;
+        let cluster = Cluster::connect(options).await?;
+        if !cluster.has_limits() && file.limits.take().is_some_and(|it| !it.is_empty()) {
+            errln!("Note: the server is etcd, which has no limits; those in the file are skipped");
+        }
+        let current = cluster.rules().await?;
+        let wanted = plan::wanted(&current, &file, self.prune).map_err(in_file)?;
+        if current.is_enabled && !wanted.is_enabled && !self.prune {
+            let message = "it disables authentication, which needs --prune";
+            return Err(in_file(message.to_owned()));
+        }
+        let is_existing = |name| current.users.contains_key(name);
+        if !wanted.is_enabled && file.passwords.keys().any(is_existing) {
+            errln!("Note: existing users get their passwords once the file enables authentication");
+        }
+        let passwords = password_changes(&cluster, &current, &wanted, &file).await?;
+        let caller = caller(options)?;
+        if wanted.is_enabled {
+            let outcome = Outcome {
+                current: &current,
+                wanted: &wanted,
+                file: &file,
+                passwords: &passwords,
+            };
+            let by_certificate = options.username.is_none() && caller.is_some();
+            let is_enabling = !current.is_enabled;
+            let reads_names = by_certificate && is_enabling && cluster.reads_common_names().await?;
+            let checked = outcome.check_logins(caller.as_deref(), by_certificate, reads_names);
+            checked.map_err(in_file)?;
+        }
+        let planner = Planner {
+            current: &current,
+            wanted: &wanted,
+            passwords: &passwords,
+            caller: caller.as_deref(),
+            can_replace: &|role| cluster.can_replace(role),
+        };
+        let steps = planner.steps();
+        show(options, &steps, &undeclared(&wanted, &file));
+        if steps.is_empty() {
+            return Ok(());
+        } else if self.dry_run {
+            return Err(Error::silent(exit::DRIFT));
+        } else if !self.yes {
+            options::confirm("Apply these changes?", "changed")?;
+            // The order of the steps is safe only from the state that they were planned for.
+            if cluster.rules().await? != current {
+                return Err(Error::new(
+                    "another client has changed the rules; try again",
+                ));
+            }
+        }
+        run_steps(&cluster, &steps, &file.passwords).await?;
+        if !options.is_json() {
+            outln!("Applied {}.", counted(steps.len(), "change"));
+        }
+        Ok(())
+    }
+}
+
+async fn run_steps(
+    cluster: &Cluster,
+    steps: &[Step],
+    passwords: &BTreeMap<String, String>,
+) -> Result<()> {
+    for (done, step) in steps.iter().enumerate() {
+        cluster
+            .run(step.clone(), passwords)
+            .await
+            .map_err(|error| {
+                let (step, total) = (step.describe(), steps.len());
+                let rest = format!("{done} of {total} changes are applied; run the command again");
+                Error::new(format!("cannot apply `{step}`: {error}\n{rest}"))
+            })?;
+    }
+    Ok(())
+}
+
+/// The existing users who need the password that the file names.
+///
+/// A password can be checked only while authentication is on, and has no effect otherwise. So all
+/// are set when it is turned on, and in the way that also works for a user without one.
+async fn password_changes(
+    cluster: &Cluster,
+    current: &Rules,
+    wanted: &Rules,
+    file: &Declaration,
+) -> Result<BTreeMap<String, PasswordChange>> {
+    let mut changes = BTreeMap::new();
+    for (name, password) in &file.passwords {
+        let change = match current.is_enabled {
+            _ if !wanted.is_enabled || !current.users.contains_key(name) => None,
+            true => cluster.check_password(name, password).await?,
+            false => Some(PasswordChange::Recreate),
+        };
+        changes.extend(change.map(|it| (name.clone(), it)));
+    }
+    Ok(changes)
+}
+
+/// The user that this command runs as, unless it has no credentials or only a token.
+fn caller(options: &Options) -> Result<Option<String>> {
+    if let Some((user, _)) = options.credentials()? {
+        return Ok(Some(user));
+    }
+    let Some(path) = options
+        .cert_file
+        .as_ref()
+        .filter(|_| options.token.is_none())
+    else {
+        return Ok(None);
+    };
+    let chain = PemFile::read(path).and_then(|it| it.certificates());
+    Ok(chain.map_err(Error::new)?.first().and_then(common_name))
+}
+
+/// A plan after which authentication is on.
+struct Outcome<'a> {
+    current: &'a Rules,
+    wanted: &'a Rules,
+    file: &'a Declaration,
+    passwords: &'a BTreeMap<String, PasswordChange>,
+}
+
+impl Outcome<'_> {
+    /// Fails if root or the caller would be locked out.
+    fn check_logins(
+        &self,
+        caller: Option<&str>,
+        by_certificate: bool,
+        reads_names: bool,
+    ) -> std::result::Result<(), String> {
+        let (current, wanted) = (self.current, self.wanted);
+        if !wanted.is_root(Auth::ROOT) {
+            return Err(
+                "with authentication, the user root must exist and have the role root".into(),
+            );
+        }
+        if !current.is_enabled {
+            let logs_in =
+                |name: &str| wanted.is_root(name) && self.file.passwords.contains_key(name);
+            let has_login = match caller {
+                Some(name) if !by_certificate => logs_in(name),
+                Some(name) if reads_names && wanted.is_root(name) => true,
+                Some(_) | None => self.file.passwords.keys().any(|it| logs_in(it)),
+            };
+            let name = printable(caller.filter(|_| !by_certificate).unwrap_or(Auth::ROOT));
+            return has_login.then_some(()).ok_or(format!(
+                "enabling authentication could lock you out. Give the user {name} a password-file \
+                 and the role root, or use the certificate of a root user with quorate's \
+                 --client-cert-auth"
+            ));
+        }
+        // A token may be that of any root user.
+        let may_be_caller =
+            |name: &str| caller.is_none_or(|it| it == name) && current.is_root(name);
+        for name in current.users.keys() {
+            let is_recreated = self.passwords.get(name) == Some(&PasswordChange::Recreate);
+            let shown = printable(name);
+            if may_be_caller(name) && !wanted.is_root(name) {
+                return Err(format!(
+                    "it takes the role root from {shown}, which would lock you out; apply it as \
+                     the user root"
+                ));
+            } else if is_recreated && (name == Auth::ROOT || may_be_caller(name)) {
+                return Err(format!(
+                    "{shown} was created without a password, so it would have to be deleted to get \
+                     one, which would lock it out; remove its password from the file"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What stays in the cluster although its section of the file lacks it.
+fn undeclared(wanted: &Rules, file: &Declaration) -> Vec<String> {
+    let users = file.users.iter().flat_map(|it| missing(&wanted.users, it));
+    let roles = file.roles.iter().flat_map(|it| missing(&wanted.roles, it));
+    let limits = file
+        .limits
+        .iter()
+        .flat_map(|it| missing(&wanted.limits, it));
+    (users.map(|it| format!("user {}", printable(it))))
+        .chain(roles.map(|it| format!("role {}", printable(it))))
+        .chain(limits.map(ToString::to_string))
+        .collect()
+}
+
+fn show(options: &Options, steps: &[Step], undeclared: &[String]) {
+    let changes = Vec::from_iter(steps.iter().map(Step::describe));
+    if options.is_json() {
+        return output::json(&json!({ "changes": changes, "undeclared": undeclared }));
+    }
+    for line in &changes {
+        outln!("{line}");
+    }
+    for name in undeclared {
+        outln!("  {name} is not in the file, and stays without --prune");
+    }
+    if changes.is_empty() {
+        outln!("No changes.");
+    }
+}
