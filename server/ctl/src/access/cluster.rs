@@ -38,6 +38,11 @@ impl Cluster {
     pub(super) async fn connect(options: &Options) -> Result<Self> {
         let v3 = options.v3_client().await?;
         v3.log_in().await?;
+        if let Err(error) = v3.call(pb::AuthRoleListRequest {}).await {
+            let advice = "; this needs a user with the root role, through --user or a certificate";
+            let advice = if error.kind.is_denial() { advice } else { "" };
+            return Err(Error::new(format!("{}{advice}", Error::from(error))));
+        }
         let http = Client::connect_unless_v3_only(options).await?;
         let quorate = http.filter(Client::is_quorate);
         let patterns = match quorate.as_ref().filter(|it| !it.is_v2_disabled()) {

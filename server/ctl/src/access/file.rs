@@ -37,6 +37,7 @@ pub(super) struct Declaration {
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
+#[serde(expecting = "authentication, roles, users and limits")]
 pub(super) struct Document {
     authentication: Option<bool>,
     roles: Option<Vec<Role>>,
@@ -47,6 +48,7 @@ pub(super) struct Document {
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
+#[serde(expecting = "a role, with name and permissions")]
 struct Role {
     name: String,
     #[serde(default)]
@@ -55,6 +57,7 @@ struct Role {
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
+#[serde(expecting = "a permission, such as {access: read, prefix: /app/}")]
 struct Permission {
     access: Mode,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -72,6 +75,7 @@ struct Permission {
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
+#[serde(expecting = "a user, with name and roles")]
 struct User {
     name: String,
     #[serde(default)]
@@ -84,6 +88,7 @@ struct User {
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+#[serde(expecting = "a limit, such as {prefix: /app/, keys: 1000}")]
 struct Limit {
     #[serde(skip_serializing_if = "Option::is_none")]
     prefix: Option<String>,
@@ -254,6 +259,9 @@ impl User {
     fn password(&self, directory: &Path) -> Parsed<Option<String>> {
         let (source, text) = match (&self.password_file, &self.password_env) {
             (None, None) => return Ok(None),
+            (Some(empty), None) | (None, Some(empty)) if empty.is_empty() => {
+                return Err("password-file or password-env has no value".into());
+            }
             (Some(file), None) => {
                 // The dot keeps a file named `-` from meaning standard input.
                 let path = PathBuf::from_iter([Path::new("."), directory, Path::new(file)]);
@@ -261,7 +269,7 @@ impl User {
                 (format!("password-file {}", printable(file)), text)
             }
             (None, Some(name)) => {
-                let text = std::env::var(name).or(Err("it is not set to a text".to_owned()));
+                let text = std::env::var(name).map_err(|error| error.to_string());
                 (format!("password-env {}", printable(name)), text)
             }
             (Some(_), Some(_)) => return Err("give password-file or password-env, not both".into()),
@@ -272,6 +280,10 @@ impl User {
             return Err(format!(
                 "{source}: expected one line of 1 to {PASSWORD_BYTES_MAX} bytes"
             ));
+        }
+        // quorate would store it as the hash, and etcd as the password. Neither can be checked.
+        if password.parse::<bcrypt::HashParts>().is_ok() || password.starts_with("$argon2") {
+            return Err(format!("{source}: expected the password, not its hash"));
         }
         Ok(Some(password.to_owned()))
     }

@@ -22,7 +22,7 @@ use crate::output::{self, errln, outln, printable};
 use cluster::Cluster;
 use file::{Declaration, Document};
 use plan::{PasswordChange, Planner, Step, missing};
-use rules::Rules;
+use rules::{Rules, Subject};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -67,6 +67,11 @@ async fn export(options: &Options) -> Result<()> {
 impl Apply {
     async fn run(self, options: &Options) -> Result<()> {
         let in_file = |error| Error::new(format!("{}: {error}", self.file.display()));
+        if self.file.as_os_str() == "-" && !self.yes && !self.dry_run {
+            let message =
+                "a file on standard input leaves no way to answer; add --yes or --dry-run";
+            return Err(Error::new(message));
+        }
         let mut file = Declaration::read(&self.file).map_err(in_file)?;
         let cluster = Cluster::connect(options).await?;
         if !cluster.has_limits() && file.limits.take().is_some_and(|it| !it.is_empty()) {
@@ -95,7 +100,7 @@ impl Apply {
             let is_enabling = !current.is_enabled;
             let reads_names = by_certificate && is_enabling && cluster.reads_common_names().await?;
             let checked = outcome.check_logins(caller.as_deref(), by_certificate, reads_names);
-            checked.map_err(in_file)?;
+            checked.and(outcome.check_rates()).map_err(in_file)?;
         }
         let planner = Planner {
             current: &current,
@@ -105,7 +110,11 @@ impl Apply {
             can_replace: &|role| cluster.can_replace(role),
         };
         let steps = planner.steps();
-        show(options, &steps, &undeclared(&wanted, &file));
+        let changes = Vec::from_iter(steps.iter().map(|it| it.describe(&current)));
+        show(options, &changes, &undeclared(&wanted, &file));
+        if passwords.values().any(|&it| it == PasswordChange::Recreate) {
+            errln!("Note: a user who may have no password is deleted and added again to get one");
+        }
         if steps.is_empty() {
             return Ok(());
         } else if self.dry_run {
@@ -119,7 +128,7 @@ impl Apply {
                 ));
             }
         }
-        run_steps(&cluster, &steps, &file.passwords).await?;
+        run_steps(&cluster, &steps, &changes, &file.passwords).await?;
         if !options.is_json() {
             outln!("Applied {}.", counted(steps.len(), "change"));
         }
@@ -130,16 +139,17 @@ impl Apply {
 async fn run_steps(
     cluster: &Cluster,
     steps: &[Step],
+    changes: &[String],
     passwords: &BTreeMap<String, String>,
 ) -> Result<()> {
-    for (done, step) in steps.iter().enumerate() {
+    for (done, (step, change)) in steps.iter().zip(changes).enumerate() {
         cluster
             .run(step.clone(), passwords)
             .await
             .map_err(|error| {
-                let (step, total) = (step.describe(), steps.len());
-                let rest = format!("{done} of {total} changes are applied; run the command again");
-                Error::new(format!("cannot apply `{step}`: {error}\n{rest}"))
+                let total = steps.len();
+                let rest = format!("{done} of {total} changes are applied; another run continues");
+                Error::new(format!("cannot apply `{change}`: {error}\n{rest}"))
             })?;
     }
     Ok(())
@@ -192,6 +202,16 @@ struct Outcome<'a> {
 }
 
 impl Outcome<'_> {
+    /// Fails if the file sets a rate that would have no effect.
+    fn check_rates(&self) -> std::result::Result<(), String> {
+        let is_exempt = |it: &Subject| matches!(it, Subject::User(it) if self.wanted.is_root(it));
+        let mut limits = self.wanted.limits.iter();
+        match limits.find(|(key, it)| is_exempt(key) && self.current.limits.get(key) != Some(it)) {
+            Some((subject, _)) => Err(format!("{subject}: the role root is exempt from rates")),
+            None => Ok(()),
+        }
+    }
+
     /// Fails if root or the caller would be locked out.
     fn check_logins(
         &self,
@@ -256,12 +276,11 @@ fn undeclared(wanted: &Rules, file: &Declaration) -> Vec<String> {
         .collect()
 }
 
-fn show(options: &Options, steps: &[Step], undeclared: &[String]) {
-    let changes = Vec::from_iter(steps.iter().map(Step::describe));
+fn show(options: &Options, changes: &[String], undeclared: &[String]) {
     if options.is_json() {
         return output::json(&json!({ "changes": changes, "undeclared": undeclared }));
     }
-    for line in &changes {
+    for line in changes {
         outln!("{line}");
     }
     for name in undeclared {

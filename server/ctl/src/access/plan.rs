@@ -169,8 +169,8 @@ pub(super) fn missing<'a, K: Ord, V>(
 }
 
 impl Step {
-    /// A line of the difference.
-    pub(super) fn describe(&self) -> String {
+    /// A line of the difference from the `current` rules.
+    pub(super) fn describe(&self, current: &Rules) -> String {
         match self {
             Self::Disable => "- authentication".to_owned(),
             Self::Enable => "+ authentication".to_owned(),
@@ -181,19 +181,28 @@ impl Step {
             Self::RevokeRole(user, role) => printable(&format!("- user {user}: role {role}")),
             Self::AddRole(role) => format!("+ role {}", printable(role)),
             Self::DeleteRole(role) => format!("- role {}", printable(role)),
-            Self::Grant(role, keys, mode) => format!("+ role {}: {mode} {keys}", printable(role)),
-            Self::Revoke(role, keys, mode) => format!("- role {}: {mode} {keys}", printable(role)),
-            Self::SetLimit(subject, it) => {
-                let amounts = [
-                    it.bytes.map(exact_size),
-                    it.keys.map(|it| format!("{it} keys")),
-                    it.calls_per_second.map(|it| format!("{it} calls/s")),
-                    it.bytes_per_second.map(|it| exact_size(it) + "/s"),
-                ];
-                let amounts = Vec::from_iter(amounts.into_iter().flatten());
-                format!("+ {subject}: {}", amounts.join(", "))
+            Self::Grant(role, keys, mode) => {
+                let old = current.roles.get(role).and_then(|it| it.get(keys));
+                let (sign, old) =
+                    old.map_or(('+', String::new()), |it| ('~', format!(" (was {it})")));
+                format!("{sign} role {}: {mode} {keys}{old}", printable(role))
             }
+            Self::Revoke(role, keys, mode) => format!("- role {}: {mode} {keys}", printable(role)),
+            Self::SetLimit(subject, new) => match current.limits.get(subject) {
+                Some(old) => format!("~ {subject}: {} (was {})", amounts(new), amounts(old)),
+                None => format!("+ {subject}: {}", amounts(new)),
+            },
             Self::RemoveLimit(subject) => format!("- {subject}"),
         }
     }
+}
+
+fn amounts(limit: &Allowance) -> String {
+    let amounts = [
+        limit.bytes.map(exact_size),
+        limit.keys.map(|it| format!("{it} keys")),
+        limit.calls_per_second.map(|it| format!("{it} calls/s")),
+        limit.bytes_per_second.map(|it| exact_size(it) + "/s"),
+    ];
+    Vec::from_iter(amounts.into_iter().flatten()).join(", ")
 }

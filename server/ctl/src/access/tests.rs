@@ -207,7 +207,7 @@ fn a_mistake_in_a_file_is_named() {
         (role("key: a, key: b"), "duplicate field"),
         ("users: [{name: a}, {name: a}]".into(), "users[1] repeats"),
         ("users: [{name: a, password: x}]".into(), "`password-file`"),
-        ("users: [{name: a, password-env: }]".into(), "is not set"),
+        ("users: [{name: a, password-env: }]".into(), "has no value"),
         ("limits: [{user: a, keys: 1}]".into(), "limits[0]"),
         ("limits: [{prefix: a, keys: 1.000}]".into(), "line 1"),
         ("# Empty.\n".into(), "declares nothing"),

@@ -61,6 +61,9 @@ async fn it_deletes_only_with_prune_and_locks_no_one_out() {
     let without_passwords = apply(&scratch, FILE.replace(", password-file: root.txt", ""));
     ctl.rejects(&without_passwords, "could lock you out").await;
     set_up(&ctl, &scratch).await;
+    ctl.rejects("access export", "needs a user with the root role")
+        .await;
+    fs::write(scratch.join("hash"), "$argon2id$v=19$").expect("a directory");
     let as_ops = |text: &str, flags| format!("--user ops:pw {} -y{flags}", apply(&scratch, text));
     for (text, flags, expected) in [
         (
@@ -72,6 +75,12 @@ async fn it_deletes_only_with_prune_and_locks_no_one_out() {
         ("users: [{name: root}]", "", "the user root must exist"),
         ("users: [{name: app, roles: [ap]}]", "", "is not declared"),
         ("authentication: false", "", "needs --prune"),
+        ("limits: [{user: ops, calls-per-second: 1}]", "", "exempt"),
+        (
+            "users: [{name: app, password-file: hash}]",
+            "",
+            "not its hash",
+        ),
     ] {
         ctl.rejects(&as_ops(text, flags), expected).await;
     }
@@ -91,7 +100,7 @@ async fn it_sets_the_callers_password_and_that_of_a_user_who_had_none() {
     let text = FILE.replace("root.txt", "new.txt").replace("1MiB", "2MiB");
     let text = text.replace("[app]}", "[app], password-file: new.txt}");
     let command = format!("--user root:pw {} -y", apply(&scratch, text));
-    ctl.ok(&command).await;
+    assert_contains(&ctl.ok(&command).await, "/app/: 2MiB (was 1MiB)");
     ctl.ok("--user app:new put /app/a b").await;
     assert_contains(&ctl.ok("--user root:new access export").await, "2MiB");
 }
