@@ -174,3 +174,27 @@ impl<H: Clone, W> Admission<H, W> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upload_is_evicted_later_if_its_connection_has_answered_a_probe() {
+        for (is_answered, expected) in [(false, 2), (true, 6)] {
+            let at = |seconds| Instant::default() + Duration::from_secs(seconds);
+            let mut admission = Admission::<(), ()>::new(16 << 20, Duration::ZERO);
+            let connection = admission.open_connection(at(0), &"proxy".into(), ());
+            admission.trust(connection, None);
+            let body = admission.open_request(connection, ());
+            admission.force(body, 14 << 20);
+            admission.await_transfer(at(0), body, Direction::Input);
+            admission.connection_mut(body).silence.probe = Probe::Sent;
+            if is_answered {
+                admission.on_probe_answered(at(0), body);
+            }
+            let evicted_at = (1..100).find(|&second| !admission.poll(at(second)).is_empty());
+            assert_eq!(evicted_at, Some(expected));
+        }
+    }
+}

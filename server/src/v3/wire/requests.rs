@@ -3,6 +3,8 @@
 //! The thread that serves connections decodes only what costs little more than receiving it. Any
 //! other message needs a login, and is decoded on a worker thread.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -45,7 +47,12 @@ pub(crate) async fn read_one(call: &Call, body: &mut Incoming) -> Result<Bytes> 
         matches!(call.format, Format::Grpc(_)).then_some::<DeclaredLength>(grpc::body_length);
     let body =
         (call.api.bodies).read_charged(body, call.expects_continue, Some(&call.record), length);
-    let body = body.await.map_err(|error| body_error(call, error, limit))?;
+    let mut body = pin!(body);
+    let body = poll_fn(|context| match body.as_mut().poll(context) {
+        Poll::Ready(body) => Poll::Ready(body.map_err(|error| body_error(call, error, limit))),
+        Poll::Pending => retry_if_evicted(call).map_or(Poll::Pending, |it| Poll::Ready(Err(it))),
+    });
+    let body = body.await?;
     if body.len() > INLINE_BYTES_MAX {
         authenticate(call).await?;
     }
@@ -138,6 +145,13 @@ fn decode_inline(format: Format, payload: &Payload) -> Option<Result<Bytes>> {
             }
         }
     }
+}
+
+/// A proxy can stall an upload of a client that is not to blame, until it is evicted. The call has
+/// had no effect before its body has arrived, so Go's client may repeat it.
+fn retry_if_evicted(call: &Call) -> Option<Status> {
+    let reason = || failover::not_sent(call, &Refused.to_string());
+    call.record.is_ended().then(reason).flatten()
 }
 
 fn body_error(call: &Call, error: BodyError, limit: usize) -> Status {

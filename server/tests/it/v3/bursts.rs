@@ -114,6 +114,34 @@ async fn put_interleaved(address: SocketAddr, count: usize) -> usize {
 }
 
 #[tokio::test]
+async fn gos_client_is_told_to_repeat_an_upload_that_was_evicted() {
+    let member = Cluster::start(1, &["--client-memory-bytes=32MiB"]).await;
+    let address = member.addresses()[0];
+    put(&connect(address), "key", "").await;
+    let mut calls = FuturesUnordered::new();
+    let mut streams = Vec::new();
+    for _ in 0..12 {
+        let socket = TcpStream::connect(address).await.expect("a server");
+        let (mut client, connection) = h2::client::handshake(socket).await.expect("HTTP/2");
+        tokio::spawn(connection);
+        let request = http::Request::post("http://a/etcdserverpb.KV/Put")
+            .header("content-type", "application/grpc")
+            .header("user-agent", "grpc-go/1.70.0");
+        let request = request.body(()).expect("a request");
+        let (response, mut stream) = client.send_request(request, false).expect("a stream");
+        // Only the length of a message of 1.4 MB, for which the member reserves memory.
+        let length = Bytes::from_static(&[0, 0, 0x15, 0, 0]);
+        stream.send_data(length, false).expect("an open stream");
+        calls.push(response);
+        streams.push(stream);
+    }
+    let first = timeout(TIMEOUT, calls.next()).await.expect("an eviction");
+    let response = first.expect("a call").expect("a response");
+    assert_eq!(response.headers()["grpc-status"], "14");
+    assert!(response.headers().contains_key("quorate-reason"));
+}
+
+#[tokio::test]
 async fn a_proxy_that_interleaves_uploads_gets_all_through_whose_bodies_fit() {
     let member = Cluster::start(1, &["--client-memory-bytes=32MiB"]).await;
     let (address, mut stored) = (member.addresses()[0], 0);

@@ -31,7 +31,7 @@ pub(super) struct Client {
     pub is_sequential: bool,
     /// Whether a frame for a shut window holds up all that follow it, as in some proxies.
     pub is_proxy: bool,
-    /// Whether its bodies exceed the budget, so that a proxy's calls are refused and repeated.
+    /// Whether it is a proxy whose uploads may be refused, and are then repeated.
     pub repeats_calls: bool,
     /// Whether it sends the frames of its newest call first.
     pub is_reversed: bool,
@@ -170,16 +170,16 @@ impl Scenario {
             let is_proxy = draw.percent(80);
             let connections = *draw.pick(&[1, 1, 2, 8]);
             let calls = vec![Call::Put(bytes); count.div_ceil(connections)];
-            let total = bytes * calls.len() * connections;
+            let is_overloaded = is_proxy && draw.one_in(3);
+            let is_beyond_promise = bytes * count > 100_000_000 || connections > 1 || is_overloaded;
             clients.extend((0..connections).map(|_| Client {
                 is_proxy,
-                repeats_calls: is_proxy && total > 100_000_000,
+                repeats_calls: is_proxy && is_beyond_promise,
                 is_reversed: is_proxy && draw.one_in(4),
                 // Without a proxy, the same silence must not get any call refused.
                 pause: if is_proxy { 0..0 } else { 3..18 },
                 ..Client::new(calls.clone(), 10 * FAST, draw)
             }));
-            let is_overloaded = is_proxy && draw.one_in(3);
             return Self {
                 budget_bytes: 128 << 20,
                 is_overloaded,

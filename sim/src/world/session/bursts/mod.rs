@@ -2,8 +2,8 @@
 //!
 //! It drives core's budget, flow control and write window with production's settings, as the
 //! server's HTTP/2 layer does. No call may be refused, evicted or timed out, all must end, and
-//! neither a bystander nor a keepalive may wait behind them. Only a proxy may get refusals, if it
-//! interleaves more bodies than the budget can hold.
+//! neither a bystander nor a keepalive may wait behind them. Only a proxy may have to repeat uploads: if
+//! it interleaves more bodies than the budget can hold, has several connections, or the member lags.
 //!
 //! The drill has its own clock and no replica, for which so many writes would take too long. A
 //! queue stands for the log, and is checked against the replica's limits.
@@ -35,7 +35,7 @@ const GRACE: Duration = Duration::from_millis(250);
 struct Drill {
     now: Instant,
     /// A waiting charge and a waiting write are named by the account of their request.
-    admission: Admission<(), AccountId>,
+    admission: Admission<Option<usize>, AccountId>,
     window: FairQueue<usize, AccountId>,
     members: usize,
     is_overloaded: bool,
@@ -43,6 +43,8 @@ struct Drill {
     round_ticks: usize,
     clients: Vec<Client>,
     streams: BTreeMap<AccountId, Stream>,
+    /// The account of each call so far. An eviction names the call by its position.
+    opened: Vec<AccountId>,
     /// The calls whose clients learn of a refusal at the end of the tick.
     refused: Vec<AccountId>,
     /// The uncommitted writes, each with its size.
@@ -66,6 +68,7 @@ pub(super) fn run(draw: &mut Draw) -> Verdict {
         round_ticks: scenario.round_ticks,
         clients: scenario.clients,
         streams: BTreeMap::new(),
+        opened: Vec::new(),
         refused: Vec::new(),
         log: VecDeque::new(),
         paused_at: Instant::default(),
@@ -191,7 +194,7 @@ impl Drill {
 
     fn connect(&mut self, client: usize) -> Connection {
         let admission = &mut self.admission;
-        let account = admission.open_connection(self.now, &client.to_string().into(), ());
+        let account = admission.open_connection(self.now, &client.to_string().into(), None);
         admission.set_multiplexed(account);
         Connection {
             account,

@@ -75,7 +75,8 @@ impl Drill {
         // A stream that has used up its window in the backlog has no place on the link.
         let is_window_shut =
             (window..call.bytes()).contains(&arrived) && !self.clients[client].is_proxy;
-        let id = self.admission.open_request(connection, ());
+        let id = (self.admission).open_request(connection, Some(self.opened.len()));
+        self.opened.push(id);
         let length = matches!(call, Call::Get(_)).then_some(0);
         let prepaid = self.admission.charge_head(self.now, id, HEAD_BYTES, length);
         self.admission.trust(id, None);
@@ -211,6 +212,13 @@ impl Drill {
                 self.on_granted(id)?;
             } else if let AdmissionOutput::Refused(id) = output
                 && self.clients[self.streams[&id].client].repeats_calls
+            {
+                self.refused.push(id);
+            } else if let AdmissionOutput::Evict(eviction) = &output
+                && let Some(id) = eviction.handle.map(|it| self.opened[it])
+                && let Some(stream) = self.streams.get(&id)
+                && matches!(stream.stage, Stage::Length | Stage::Body)
+                && self.clients[stream.client].repeats_calls
             {
                 self.refused.push(id);
             } else {
