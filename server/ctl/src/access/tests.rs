@@ -14,6 +14,7 @@ use super::plan::{self, PasswordChange, Planner, Step};
 use super::rules::{Mode, Permissions, Range, Rules, Subject};
 
 const KEYS: [&[u8]; 7] = [b"\0", b"/", b"/a", b"/b", b"0", b"no\n", b"\xff"];
+const CHANGES: [PasswordChange; 2] = [PasswordChange::InPlace, PasswordChange::Recreate];
 const USERS: [&str; 4] = ["root", "alice", "null", "1e3: #"];
 const ROLES: [&str; 3] = ["app", "~", "é\u{1b}"];
 
@@ -145,7 +146,7 @@ proptest! {
     #[test]
     fn no_step_gives_more_than_before_or_after_and_each_can_be_continued(
         (before, file, prunes, replaces) in (rules(), rules(), any::<bool>(), any::<bool>()),
-        change in select(&[None, Some(PasswordChange::InPlace), Some(PasswordChange::Recreate)][..]),
+        change in prop::option::of(select(&CHANGES[..])),
     ) {
         let declaration = declare(&file);
         let change = change.filter(|_| file.users.contains_key("alice"));

@@ -2,8 +2,9 @@
 //!
 //! It drives core's budget, flow control and write window with production's settings, as the
 //! server's HTTP/2 layer does. No call may be refused, evicted or timed out, all must end, and
-//! neither a bystander nor a keepalive may wait behind them. Only a proxy may have to repeat uploads: if
-//! it interleaves more bodies than the budget can hold, has several connections, or the member lags.
+//! neither a bystander nor a keepalive may wait behind them. Only a proxy may have to repeat
+//! uploads: if it interleaves more bodies than the budget can hold, has several connections, or the
+//! member lags.
 //!
 //! The drill has its own clock and no replica, for which so many writes would take too long. A
 //! queue stands for the log, and is checked against the replica's limits.
