@@ -25,7 +25,7 @@ pub struct RequestOptions {
     pub stream: KeepaliveStream,
 }
 
-/// What decides whether the member may delay a keepalive, so that it shares a log entry.
+/// The state of a keepalive's stream, which limits how long the member may delay the keepalive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeepaliveStream {
     /// The time since its last response. The delay is at most half of that, and at most 250 ms.

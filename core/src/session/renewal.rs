@@ -45,7 +45,7 @@ impl Renewal {
     }
 }
 
-/// What a stream has shown of the way in which its client renews leases. See
+/// The order in which a stream's client has sent its keepalives so far. See
 /// [`KeepaliveStream`](crate::replica::KeepaliveStream).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RenewalPattern {

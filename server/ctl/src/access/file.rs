@@ -25,7 +25,7 @@ const PASSWORD_BYTES_MAX: usize = 72;
 
 type Parsed<T> = Result<T, String>;
 
-/// What a file asks for. A section that it lacks is `None`, and stays as it is in the cluster.
+/// A parsed access file. A section that it lacks is `None`, and stays as it is in the cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Declaration {
     pub(super) is_enabled: Option<bool>,

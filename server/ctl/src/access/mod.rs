@@ -262,7 +262,7 @@ impl Outcome<'_> {
     }
 }
 
-/// What stays in the cluster although its section of the file lacks it.
+/// The users, roles and limits that stay although their section of the file lacks them.
 fn undeclared(wanted: &Rules, file: &Declaration) -> Vec<String> {
     let users = file.users.iter().flat_map(|it| missing(&wanted.users, it));
     let roles = file.roles.iter().flat_map(|it| missing(&wanted.roles, it));

@@ -2,7 +2,7 @@
 //!
 //! All steps that take a right away come first, then the passwords, and then all that give one. Up
 //! to the passwords no user has more than before, and from there on none has more than afterwards.
-//! So neither does whoever knows only the old password, or only the new one.
+//! So an old password never gets a new right, nor a new password an old one.
 //!
 //! The steps follow from the two states alone, so a second plan continues an interrupted one.
 

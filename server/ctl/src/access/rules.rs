@@ -36,7 +36,7 @@ pub(super) enum Mode {
     Readwrite,
 }
 
-/// What a limit applies to.
+/// The prefix or user of a limit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     Prefix(Vec<u8>),
