@@ -40,9 +40,12 @@ def manual(page, heading, index=0):
 
 
 class Guest:
-    """Boots a copy of `tree`, with `files` added. /dev/vda and /dev/vdb are empty disks."""
+    """Boots a copy of `tree`. /dev/vda and /dev/vdb are empty disks.
 
-    def __init__(self, tree, files, address=ADDRESS):
+    `files` maps further paths to a source or to their bytes. `qemu_flags` are added to QEMU's.
+    """
+
+    def __init__(self, tree, files, address=ADDRESS, qemu_flags=()):
         self.directory, self.address = new_directory(), address
         host = int(address.rpartition(".")[2])
         ip(f"tuntap add tap{host} mode tap", f"link set tap{host} up master lan")
@@ -50,7 +53,10 @@ class Guest:
         run("cp", "--archive", tree, root)
         for target, source in files.items():
             run("mkdir", "-p", (root / target[1:]).parent)
-            run("cp", "--recursive", "--dereference", source, root / target[1:])
+            if isinstance(source, bytes):
+                (root / target[1:]).write_bytes(source)
+            else:
+                run("cp", "--recursive", "--dereference", source, root / target[1:])
         units = root / "etc/systemd/system"
         for unit in MASKED:
             (units / unit).symlink_to("/dev/null")
@@ -73,7 +79,7 @@ class Guest:
         mac = f"52:54:00:12:34:{host:02x}"
         self.qemu = Process(
             *"qemu-system-x86_64 -nodefaults -display none -accel tcg -m 3G -serial stdio".split(),
-            *("-no-reboot", "-cpu", "Westmere,+rdrand", *drives),
+            *("-no-reboot", "-cpu", "Westmere,+rdrand", *drives, *qemu_flags),
             *("-nic", f"tap,ifname=tap{host},script=no,model=virtio-net-pci,mac={mac}"),
             *("-kernel", (tree / "vmlinuz").resolve()),
             *("-append", f"{options} panic=-1 systemd.default_timeout_start_sec={TIMEOUT}"),
@@ -93,9 +99,12 @@ class Guest:
 
     def sh(self, script, succeeds=True):
         """Runs a script as root in /root, until a command fails. Returns its output."""
+        return run(*self.command(script), succeeds=succeeds, input="").stdout
+
+    def command(self, script):
+        """The command line of `sh`."""
         setup = "set -eo pipefail; export PATH=$PATH:/usr/local/bin DEBIAN_FRONTEND=noninteractive"
-        script = f"{setup}\n{textwrap.dedent(script)}"
-        return run(*self.ssh, script, succeeds=succeeds, input="").stdout
+        return [*self.ssh, f"{setup}\n{textwrap.dedent(script)}"]
 
     def reboot(self):
         self.sh("systemctl reboot", succeeds=None)
