@@ -29,6 +29,7 @@
 mod access;
 mod archive_flags;
 mod atomic_file;
+mod auth_status;
 mod backup;
 mod bench;
 mod cli;

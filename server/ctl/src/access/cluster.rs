@@ -18,8 +18,8 @@ use super::plan::{PasswordChange, Step};
 use super::rules::{Mode, Permissions, Range, Rules, Subject, permit};
 use crate::client::{Client, Request};
 use crate::error::{Error, Result};
-use crate::limit;
 use crate::options::Options;
+use crate::{auth_status, limit};
 
 /// The reads that are in flight at once.
 const READS_MAX: usize = 16;
@@ -85,27 +85,11 @@ impl Cluster {
             None => Vec::new(),
         };
         Ok(Rules {
-            is_enabled: self.is_enabled().await?,
+            is_enabled: auth_status::is_enabled(&self.v3).await?,
             roles: roles.buffered(READS_MAX).try_collect().await?,
             users: users.buffered(READS_MAX).try_collect().await?,
             limits: limits.iter().map(to_limit).collect::<Result<_>>()?,
         })
-    }
-
-    async fn is_enabled(&self) -> Result<bool> {
-        match self.v3.call(pb::AuthStatusRequest {}).await {
-            Ok(status) => Ok(status.enabled),
-            // etcd 3.4 lacks that call, but says why it refuses a login.
-            Err(error) if error.kind == ErrorKind::Unimplemented => {
-                let login = self.anonymous.call(pb::AuthenticateRequest::default());
-                match login.await {
-                    Err(error) if error.kind == ErrorKind::AuthDisabled => Ok(false),
-                    Err(error) if error.kind.is_temporary() => Err(error.into()),
-                    Ok(_) | Err(_) => Ok(true),
-                }
-            }
-            Err(error) => Err(error.into()),
-        }
     }
 
     /// Leaves out those that allow nothing, which etcd 3.4 has accepted.

@@ -8,6 +8,7 @@ use quorate_core::store::{Auth, AuthEdit, Role};
 use quorate_proto as pb;
 
 use super::cluster::Cluster;
+use crate::auth_status;
 use crate::error::Result;
 use crate::policy::{Policy, user_edit, user_name};
 
@@ -34,24 +35,14 @@ pub(crate) async fn read(source: &Cluster) -> Result<Policy> {
 }
 
 pub(crate) async fn is_enabled(source: &Cluster) -> Result<bool> {
-    match source.retry(pb::AuthStatusRequest {}).await {
-        Ok(pb::AuthStatusResponse { enabled, .. }) => Ok(enabled),
-        Err(error) if error.kind == ErrorKind::PermissionDenied => Ok(true),
-        // etcd before 3.5 lacks this call.
-        Err(error) if error.kind == ErrorKind::Unimplemented => checks_logins(source).await,
-        Err(error) => Err(source.explain(&error)),
-    }
+    let is_enabled = auth_status::is_enabled(&source.client).await;
+    is_enabled.map_err(|error| source.explain(&error))
 }
 
-/// Like [`is_enabled`], but adds no entry to etcd's log. It attempts a login with an empty name:
-/// etcd either says that authentication is off, or rejects the login, which shows that it is on.
+/// See [`auth_status::checks_logins`].
 pub(crate) async fn checks_logins(source: &Cluster) -> Result<bool> {
-    match source.retry(pb::AuthenticateRequest::default()).await {
-        Ok(_) => Ok(true),
-        Err(error) if error.kind == ErrorKind::AuthDisabled => Ok(false),
-        Err(error) if error.kind.is_temporary() => Err(source.explain(&error)),
-        Err(_) => Ok(true),
-    }
+    let checks_logins = auth_status::checks_logins(&source.client).await;
+    checks_logins.map_err(|error| source.explain(&error))
 }
 
 async fn read_users(source: &Cluster, users: Vec<String>) -> Result<Vec<AuthEdit>> {
