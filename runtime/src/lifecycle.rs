@@ -419,7 +419,8 @@ fn run(
 
 fn unrepaired(what: &str) -> StopError {
     StopError::Storage(format!(
-        "this member may not start again: {what}; if it does not, replace it or restore a backup"
+        "this member may not start again: {what}; if it does not, run `quoratectl member replace \
+         NAME`, or restore a backup"
     ))
 }
 

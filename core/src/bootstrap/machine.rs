@@ -472,7 +472,7 @@ impl fmt::Display for InitialClusterError {
             Self::NotFounded { member } => write!(
                 f,
                 "{member} was initialized with a different data directory: start it on that one, \
-                 or if that is lost, use `member remove`, then `member add`",
+                 or if that is lost, run `quoratectl member replace {member}`",
             ),
             Self::NotListed { member } => write!(f, "{member} is not in --initial-cluster"),
             Self::SameDisk {

@@ -66,8 +66,8 @@ impl fmt::Display for MembershipError {
             ),
             Self::AlreadyClaimed(id) => write!(
                 f,
-                "member {id} has already started with another data directory; to replace it, \
-                 run `member remove`, then `member add`"
+                "member {id} has already started with another data directory; if that is lost, \
+                 run `quoratectl member replace {id}`"
             ),
             Self::UnstartedMember(id) => write!(
                 f,

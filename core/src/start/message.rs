@@ -122,7 +122,7 @@ impl Decision {
             ),
             Self::AlreadyConverted => &format!(
                 "a cluster was already formed from etcd's data in {etcd}, which lacks all later \
-                 writes. To replace this member, run `member remove` and `member add`, and start \
+                 writes. To replace this member, run `quoratectl member replace NAME`, and start \
                  it with --initial-cluster-state existing. To go back to etcd's data, delete \
                  `quorate` and `quorate.etcd-source` in that directory on every member"
             ),
@@ -254,8 +254,9 @@ fn peer_in(facts: &Facts, state: PeerState) -> &str {
 fn missing_permit(path: &str) -> String {
     format!(
         "A configuration from `quoratectl init` forms a cluster only once. If the data is lost, \
-         check --data-dir and the mounts, and then replace the member or restore a backup. Only if \
-         the cluster has never run, create the empty file {path}/{} on each member, and restart it",
+         check --data-dir and the mounts, and then run `quoratectl member replace NAME`, or \
+         restore a backup if the majority is lost. Only if the cluster has never run, create the \
+         empty file {path}/{} on each member, and restart it",
         Permit::FILE
     )
 }

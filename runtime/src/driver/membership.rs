@@ -134,7 +134,8 @@ fn join_reply(refusal: JoinRefusal, urls: &[String]) -> JoinReply {
         JoinRefusal::Failed(error) => JoinReply::Unavailable(error.to_string()),
         JoinRefusal::UnknownUrls => JoinReply::Refused(format!(
             "no member has the peer URLs {}: run `member add` first, with the same URLs as \
-             --initial-advertise-peer-urls",
+             --initial-advertise-peer-urls. If this member takes the place of a lost one, run \
+             `quoratectl member replace NAME --peer-urls URLS` instead",
             urls.join(",")
         )),
         JoinRefusal::AlreadyClaimed => JoinReply::AlreadyClaimed,

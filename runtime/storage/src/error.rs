@@ -70,12 +70,12 @@ pub enum StartError {
         /// The format that this version reads.
         known: u32,
     },
-    /// The cluster knows this member with another data directory. Remove it and add it again.
+    /// The cluster knows this member with another data directory, so it must be replaced.
     #[error(
         "member {member} has already been bootstrapped with another data directory. Look for that \
          one first: check --data-dir, the working directory and the mounts, for which `quorate \
-         --dry-run` prints the path in use. Only if it was wiped or replaced: Run `member remove` \
-         for the old {member}, then `member add`, and start with --initial-cluster-state existing"
+         --dry-run` prints the path in use. Only if it was wiped or replaced: run `quoratectl \
+         member replace {member}`, and start with --initial-cluster-state existing"
     )]
     NotFounded {
         /// This member's name.
@@ -186,8 +186,9 @@ pub struct Damage {
 
 /// The advice for corruption of a file that the member cannot start without.
 pub(crate) const RESTORE: &str = "Nothing was changed. Restore a backup with `quoratectl snapshot \
-    restore`, or, in a cluster of several members, remove this member and add it again with an \
-    empty directory. Stop its service before you move any file, or it may restart empty";
+    restore`, or, in a cluster of several members, run `quoratectl member replace NAME`, and \
+    start with an empty directory. Stop its service before you move any file, or it may restart \
+    empty";
 
 impl Damage {
     /// Corruption that requires restoring a backup or replacing the member.

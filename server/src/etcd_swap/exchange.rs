@@ -22,8 +22,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a member that the newest copy leaves out waits for a newer one, before it fails.
 const LEFT_OUT_TIMEOUT: Duration = Duration::from_secs(10);
 
-const REJOIN: &str = "run `member add` there (after `member remove`, if this member is listed), \
-                      and start this member with --initial-cluster-state existing";
+const REJOIN: &str = "run `member add` there (or `quoratectl member replace NAME`, if this member \
+                      is listed), and start this member with --initial-cluster-state existing";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {

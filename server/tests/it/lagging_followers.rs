@@ -170,8 +170,7 @@ async fn a_wiped_member_is_refused_under_its_old_name() {
         for expected_text in [
             "quorate: ",
             "wiped or replaced",
-            "`member remove`",
-            "`member add`",
+            &format!("`quoratectl member replace m{wiped}`"),
         ] {
             assert_contains(last, expected_text);
         }

@@ -49,10 +49,10 @@ const PREFIX: &str = "quorate-";
 const OWNER: &str = "owner";
 
 const MISSING: &str = "Nothing was changed. Check that the log's disk is mounted, and that \
-    --wal-dir names the directory that holds it. If the log is lost, remove this member and add it \
-    again with an empty directory, or restore a backup. `quoratectl snapshot save --data-dir` \
-    makes one from the last checkpoint. Stop the member's service before you move any file, or it \
-    may restart empty";
+    --wal-dir names the directory that holds it. If the log is lost, run `quoratectl member \
+    replace NAME`, and start with an empty directory, or restore a backup. `quoratectl snapshot \
+    save --data-dir` makes one from the last checkpoint. Stop the member's service before you move \
+    any file, or it may restart empty";
 
 /// Says that the log is not where `--wal-dir` says.
 #[derive(Clone, Debug)]

@@ -176,9 +176,9 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
             format!("{name} cannot read its own snapshot, which another member needs"),
             Advice::RestartOrReplace.with(
                 "check its disk and its log, and start all other voters so that one can take \
-                 over. If this persists, replace it if the cluster accepts writes. Otherwise, and \
-                 only if the other voters are lost for good, stop all members and start it with \
-                 --force-new-cluster",
+                 over. If this persists, and the cluster accepts writes, stop it, and run \
+                 `quoratectl member replace NAME`. Otherwise, and only if the other voters are \
+                 lost for good, stop all members and start it with --force-new-cluster",
             ),
         ),
         State::Running { status, .. } if status.repairing => Finding::warning(
@@ -196,14 +196,20 @@ fn member(survey: &Survey, report: &Report) -> Option<Finding> {
             None => return Some(Finding::ok("member", format!("{name} is running"))),
         },
     };
-    if let Some(seconds) = link.and_then(|it| it.lag_seconds).filter(|&it| it >= 1.0) {
+    let lag_seconds = lag.and(link).and_then(|it| it.lag_seconds);
+    if let Some(seconds) = lag_seconds.filter(|&it| it >= 1.0) {
         problem.message += &format!("; it lacks the writes of the last {seconds:.0} s");
     }
     Some(problem.unhealthy())
 }
 
 fn behind(name: &str, link: &PeerLink) -> Option<Finding> {
-    let (entries, seconds) = (link.lag?, link.lag_seconds.unwrap_or(0.0));
+    let seconds = link.lag_seconds.unwrap_or(0.0);
+    let Some(entries) = link.lag else {
+        let cause = format!("{name} has not responded to the leader for {seconds:.0} s");
+        let fix = Advice::RestartOrReplace.with("restart it if it is down");
+        return (seconds > LAG_SECONDS_MAX).then(|| Finding::warning("member", cause, fix));
+    };
     let is_receiving = link.needs_snapshot && link.connected;
     if entries <= LAG_MAX && seconds <= LAG_SECONDS_MAX && !is_receiving && !link.slows_writes {
         return None;
@@ -366,11 +372,13 @@ fn peers(survey: &Survey, report: &Report) -> Option<Finding> {
         "{condition}allow UDP to {urls} in firewalls, security groups and container port mappings, \
          and check its --listen-peer-urls"
     );
-    Some(Finding::failure(
-        "peers",
-        format!("{cause}: {evidence}"),
-        Advice::AllowUdp.with(fix),
-    ))
+    let mut fix = Advice::AllowUdp.with(fix);
+    // It has run before, and nothing listens at its address now.
+    if is_vacant && matches!(report.state, State::NotQueried) {
+        fix = fix.see("docs/incidents.md#a-lost-member");
+    }
+    let cause = format!("{cause}: {evidence}");
+    Some(Finding::failure("peers", cause, fix))
 }
 
 fn follow_move(survey: &Survey, name: &str) -> Fix {
@@ -572,6 +580,25 @@ mod tests {
                 (found, _) => assert!(found.is_none() && expected.is_none(), "{link}: {found:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_member_that_died_before_the_election_is_reported_as_lost_and_without_a_lag() {
+        let link = json!({ "id": "b", "lagSeconds": 31 });
+        let status = json!({ "leader": "a", "peers": [link] });
+        let survey = Survey {
+            reports: vec![Report::of(json!({ "id": "a" }), status, None)],
+            ..Survey::default()
+        };
+        let mut dead = Report::of(json!({ "id": "b", "name": "b" }), json!({}), None);
+        dead.state = State::NotQueried;
+        let silence = member(&survey, &dead).expect("a finding");
+        assert_eq!(
+            silence.message,
+            "b has not responded to the leader for 31 s"
+        );
+        let fix = peers(&survey, &dead).and_then(|it| it.fix).expect("a fix");
+        assert_eq!(fix.runbook, "docs/incidents.md#a-lost-member");
     }
 
     #[test]

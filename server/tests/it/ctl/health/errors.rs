@@ -186,7 +186,7 @@ async fn the_advice_in_errors_works() {
 #[ignore = "the `health` gate runs it"]
 async fn the_advice_of_a_member_that_cannot_start_works() {
     const JOIN: &str = "--initial-cluster-state=existing";
-    const ADD_AGAIN: &str = "remove this member and add it again with an empty directory";
+    const REPLACE: &str = "`quoratectl member replace NAME`, and start with an empty directory";
 
     let mut lab = Lab::start(3, &["access", "backup"]).await;
     let wal_dir = format!("--wal-dir={}", lab.path("disk"));
@@ -194,25 +194,30 @@ async fn the_advice_of_a_member_that_cannot_start_works() {
     lab.expect("healthy").await;
     // What is lost (the data directory, the `--wal-dir` or the link to it), and the advice.
     for (lost, advice) in [
-        (
-            "m2",
-            "Run `member remove` for the old m2, then `member add`",
-        ),
-        ("disk", ADD_AGAIN),
-        ("m2/wal", ADD_AGAIN),
+        ("m2", "run `quoratectl member replace m2`"),
+        ("disk", REPLACE),
+        ("m2/wal", REPLACE),
     ] {
         lab.stop(2).await;
         fs::remove_dir_all(lab.path(lost)).expect("a directory");
         lab.expect_refusal(2, &[], advice).await;
-        lab.ok("member remove m2").await;
+        lab.ok("member replace m2").await;
         let removed = fs::remove_dir_all(lab.cluster.data_dir(2));
         assert_eq!(removed.is_ok(), lost != "m2", "a refusal creates nothing");
-        lab.expect_refusal(2, &[JOIN], "run `member add` first")
-            .await;
-        lab.ok(&add).await;
         lab.run(2, &[JOIN, &wal_dir]);
         lab.expect("healthy").await;
     }
+
+    lab.stop(2).await;
+    lab.ok("member remove m2").await;
+    for lost in ["m2", "disk"] {
+        fs::remove_dir_all(lab.path(lost)).expect("a directory");
+    }
+    lab.expect_refusal(2, &[JOIN], "run `member add` first")
+        .await;
+    lab.ok(&add).await;
+    lab.run(2, &[JOIN, &wal_dir]);
+    lab.expect("healthy").await;
 
     lab.stop(2).await;
     fs::rename(lab.path("disk"), lab.path("mount")).expect("a directory");
