@@ -63,18 +63,25 @@ impl TlsRecord {
         user
     }
 
-    /// The certificates in use that expire soon, or whose CA is being replaced.
+    /// The certificates of open connections whose CA has been dropped, followed by those in use
+    /// that expire soon or whose CA is being replaced.
     pub(crate) fn certificates_to_renew(&self, now: Instant) -> Vec<ClientCertificate> {
         let trust = lock(&self.loaded).clone().unwrap_or_default();
         let unix_time = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let accepted = lock(&self.accepted);
-        let in_use = accepted
+        let (dropped, trusted): (Vec<_>, Vec<_>) = accepted
             .iter()
+            .partition(|(it, _)| trust.has_dropped(&it.issuer));
+        // A client that has left is reported by its refusals, if it comes back.
+        let dropped = dropped.into_iter().filter(|(_, it)| it.is_open());
+        let in_use = trusted
+            .into_iter()
             .filter(|(_, it)| it.is_open() || it.is_recent(now));
-        let due = in_use.map(|(certificate, _)| certificate).filter(|it| {
+        let due = in_use.filter(|(it, _)| {
             it.validity.ends_soon(unix_time) || trust.generations_after(&it.issuer) > Some(0)
         });
-        due.take(REPORTED_MAX).cloned().collect()
+        let reported = dropped.chain(due).take(REPORTED_MAX);
+        reported.map(|(it, _)| it.clone()).collect()
     }
 }
 

@@ -7,10 +7,10 @@ use super::finding::{Advice, Finding, Note, TLS_RUNBOOK};
 use super::survey::{Member, Survey};
 use super::text::time_left;
 use super::trust::CHANGE_RUNBOOK;
-use crate::status::{Cause, ClientCertificate, StuckClient};
+use crate::status::{Cause, ClientCertificate, MemberStatus, StuckClient};
 
 pub(super) fn check(survey: &Survey) -> impl Iterator<Item = Finding> {
-    stuck(survey).filter_map(|(member, cause, message)| {
+    let stuck = stuck(survey).filter_map(|(member, cause, message)| {
         let fix = match cause {
             Cause::Watch => {
                 let fix = "restart the client, so that it lists the keys again, and keep more \
@@ -23,7 +23,13 @@ pub(super) fn check(survey: &Survey) -> impl Iterator<Item = Finding> {
             Cause::Untrusted | Cause::Denied | Cause::Revoked => return None,
         };
         Some(Finding::warning("clients", message, fix).about(member))
-    })
+    });
+    let locked_out = survey.running().flat_map(|(member, status)| {
+        let all = status.certificates_to_renew.iter();
+        let dropped = all.filter(move |it| is_ca_dropped(status, it));
+        dropped.map(move |it| dropped_ca(member, it))
+    });
+    stuck.chain(locked_out)
 }
 
 /// Anyone can provoke these refusals, and the operator may intend them, so they are no warnings.
@@ -34,12 +40,31 @@ pub(super) fn notes(survey: &Survey) -> impl Iterator<Item = Note> {
     // The member's clock decides when a certificate expires.
     let due = BTreeMap::from_iter(survey.running().flat_map(|(_, status)| {
         let now = status.clock_seconds.unwrap_or(survey.now);
-        status.certificates_to_renew.iter().map(move |it| (it, now))
+        let all = status.certificates_to_renew.iter();
+        let trusted = all.filter(move |it| !is_ca_dropped(status, it));
+        trusted.map(move |it| (it, now))
     }));
     let due = due
         .into_iter()
         .map(|(certificate, now)| renewal(certificate, now));
     refused.chain(due).map(|it| Note::new("clients", it))
+}
+
+fn is_ca_dropped(status: &MemberStatus, certificate: &ClientCertificate) -> bool {
+    let trust = status.trust.as_ref().and_then(|it| it.client.as_ref());
+    trust.is_some_and(|it| it.has_dropped(&certificate.issuer))
+}
+
+/// Dropping a CA closes no connection, so the client works until its next reconnect.
+fn dropped_ca(member: &Member, certificate: &ClientCertificate) -> Finding {
+    let ClientCertificate { name, issuer, .. } = certificate;
+    let cause = format!(
+        "the client {name:?} is connected to {} with a certificate from the dropped CA \
+         {issuer:?}, so it cannot connect again",
+        member.label()
+    );
+    let fix = Advice::ReplaceCertificate.with("copy the current files to it, and restart it");
+    Finding::warning("clients", cause, fix.see(CHANGE_RUNBOOK)).about(member)
 }
 
 fn renewal(certificate: &ClientCertificate, now: u64) -> String {

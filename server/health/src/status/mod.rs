@@ -146,7 +146,7 @@ pub struct MemberStatus {
     pub roles: Option<Roles>,
     /// Its loaded CAs and revocation lists. `None` in the public status.
     pub trust: Option<MemberTrust>,
-    /// The certificates of its clients that expire soon.
+    /// The certificates of its clients that expire soon, or are from an old or a dropped CA.
     pub certificates_to_renew: Vec<ClientCertificate>,
     /// The clients whose requests keep being denied. They are not in `stuck_clients`.
     pub denied_clients: Vec<StuckClient>,
@@ -183,7 +183,7 @@ pub struct PeerLink {
     pub id: String,
     /// Whether a QUIC connection is established.
     pub connected: bool,
-    /// How many log entries the peer lacks. Only the leader knows this.
+    /// How many log entries the peer lacks. Only the leader knows this, once the peer responds.
     pub lag: Option<u64>,
     /// For how long it has lacked entries. Only the leader knows this and the next three.
     pub lag_seconds: Option<f64>,

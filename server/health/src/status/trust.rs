@@ -65,6 +65,13 @@ impl Trust {
     pub fn generations_after(&self, issuer: &str) -> Option<usize> {
         self.generations.iter().rev().position(|it| it == issuer)
     }
+
+    /// Whether `issuer` is a generation that is no longer among the trusted ones.
+    pub fn has_dropped(&self, issuer: &str) -> bool {
+        is_generation(issuer)
+            && !self.generations.is_empty()
+            && self.generations_after(issuer).is_none()
+    }
 }
 
 /// The common name, cut to a bounded length.
@@ -77,7 +84,11 @@ pub fn short_name(name: &X509Name<'_>) -> String {
 }
 
 fn generation(name: &X509Name<'_>) -> Option<String> {
-    Some(short_name(name)).filter(|name| GENERATION_PREFIXES.iter().any(|it| name.starts_with(it)))
+    Some(short_name(name)).filter(|name| is_generation(name))
+}
+
+fn is_generation(name: &str) -> bool {
+    GENERATION_PREFIXES.iter().any(|it| name.starts_with(it))
 }
 
 fn generations(certificates: &[CertificateDer<'_>]) -> Vec<String> {

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::support::authority::replace;
 use crate::support::cluster::free_port;
-use crate::support::ctl::{Ctl, Finished, TIMEOUT};
+use crate::support::ctl::{Ctl, Finished, Running, TIMEOUT};
 use crate::support::harness::Scratch;
 use crate::support::process::spawn;
 use crate::support::programs::server_program;
@@ -77,13 +77,17 @@ impl Site {
         }
     }
 
-    async fn run_as(&self, client: &str, line: &str) -> Finished {
+    fn spawn_as(&self, client: &str, line: &str) -> Running {
         let files = self.scratch.join(client).join("client");
         let line = format!(
             "--cacert={0}-ca.crt --cert={0}.crt --key={0}.key {line}",
             files.display()
         );
-        self.ctl.spawn(&line).finish().await
+        self.ctl.spawn(&line)
+    }
+
+    async fn run_as(&self, client: &str, line: &str) -> Finished {
+        self.spawn_as(client, line).finish().await
     }
 
     async fn ok(&self, line: &str) -> String {
@@ -176,11 +180,11 @@ async fn each_step_of_a_change_of_ca_passes_only_once_its_files_are_everywhere()
     site.copy("root", "");
     site.await_warning("the certificate of b is not yet").await;
     site.copy("b", "");
-    site.call_until(
-        "member list",
-        "\"app\" has connected with a certificate that is from the old CA",
-    )
-    .await;
+    site.ok("--api=v3 user add app --no-password").await;
+    site.ok("--api=v3 user grant-role app root").await;
+    let watch = site.spawn_as("app", "--api=v3 watch /secret");
+    site.await_line("\"app\" has connected with a certificate that is from the old CA")
+        .await;
     site.await_pass().await;
 
     site.edit("cert drop-old-ca DIR").await;
@@ -188,6 +192,10 @@ async fn each_step_of_a_change_of_ca_passes_only_once_its_files_are_everywhere()
     site.await_warning("a still trusts the old CA").await;
     site.copy("a", "");
     site.copy("b", "");
+    let finished = site.await_line("WARN  clients: the client \"app\"").await;
+    assert_contains(&finished.stdout, "so it cannot connect again");
+    assert_eq!(finished.code, Some(exit::UNHEALTHY));
+    drop(watch);
     site.call_until(
         "member list",
         "certificate of \"app\": its CA \"quorate client-ca",
