@@ -29,6 +29,7 @@ mod jwt_key;
 pub mod logging;
 mod logs;
 mod memory;
+mod optional_file;
 mod otel;
 mod proxy;
 pub mod review;
@@ -171,6 +172,7 @@ fn keep_valid(read: Vec<Result<Setting, UsageError>>, warnings: &mut Warnings) -
 /// Merges the settings with those of their configuration file. Also returns etcd's variables, if
 /// there is such a file, because they are then ignored.
 fn collect(mut given: Vec<Setting>, warnings: &mut Warnings) -> (Flags, Vec<Setting>) {
+    optional_file::resolve(&mut given, warnings);
     let names_file = |it: &&Setting| it.flag.name == "config-file" && !it.value.is_empty();
     let file = given.iter().filter(names_file).max_by_key(|it| it.layer);
     let has_file = file.is_some();

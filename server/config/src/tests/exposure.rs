@@ -141,7 +141,8 @@ fn the_image_and_the_unit_only_set_defaults() {
     // As in a container without a volume there, whatever this machine has.
     let dockerfile = include_str!("../../../dist/Dockerfile").replace("/var/lib/etcd", "/absent");
     let image = variables(&dockerfile);
-    let unit = variables(include_str!("../../../dist/quorate.service"));
+    let unit = include_str!("../../../dist/quorate.service").replace("/etc/quorate", "/absent");
+    let unit = variables(&unit);
     let alone = options(&[], &image);
     assert_eq!(alone.data_dir.to_str(), Some("/data"));
     assert_eq!(alone.listen[0].url, "http://127.0.0.1:2379");

@@ -34,6 +34,35 @@ fn etcds_sample_file_is_accepted() {
 }
 
 #[test]
+fn an_optional_file_applies_if_it_exists_and_nothing_else_configures_a_member() {
+    const OFFER: &str = "QUORATE_DEFAULT_CONFIG_FILE";
+    let file = File::new("offered.yml", "name: offered");
+    let other = File::new("other.yml", "name: other");
+    let offered = format!("-{}", file.0.display());
+    let other = other.0.to_str().expect("text");
+    for (variable, value, name, is_warned_of) in [
+        ("QUORATE_LOG_LEVEL", "debug", "offered", false),
+        ("QUORATE_CONFIG_FILE", other, "other", false),
+        ("ETCD_CONFIG_FILE", other, "other", false),
+        ("QUORATE_NAME", "own", "own", true),
+        ("ETCD_NAME", "own", "own", true),
+    ] {
+        let options = options(&[], &[(OFFER, &offered), (variable, value)]);
+        assert_eq!(options.cluster.name, name, "{variable}");
+        let has_warning = options.warnings.concat().contains("offered.yml");
+        assert_eq!(has_warning, is_warned_of, "{variable}");
+    }
+    let by_flag = options(&["--name=own"], &[(OFFER, &offered)]);
+    assert_eq!(by_flag.cluster.name, "own");
+
+    let unreadable = format!("{offered}/below-a-file");
+    assert!(parse_args(&[], &[(OFFER, &unreadable)]).is_err());
+    drop(file);
+    assert_eq!(options(&[], &[(OFFER, &offered)]).cluster.name, "default");
+    assert!(parse_args(&[], &[(OFFER, &offered[1..])]).is_err());
+}
+
+#[test]
 fn sections_and_lists_are_flags_in_both_formats() {
     let yaml = "
 name: a
