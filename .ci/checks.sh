@@ -445,12 +445,13 @@ gate_life() {
     need etcdctl etcd-client
     need_prometheus
     need_release
+    need_release_source
     need_server
     local seed
     for seed in ${QUORATE_CASES:-0 1 2 3}; do
         as_root env PATH="$PATH:/usr/sbin" timeout --kill-after 10 1800 server/tests/life/run \
-            "$quorate" "${old_programs:?}/quorate" --seed "$seed" &>"$scratch/life" ||
-            fail "seed $seed: $(cat "$scratch/life")"
+            "$quorate" "${old_programs:?}/quorate" "${old_source:?}" --seed "$seed" \
+            &>"$scratch/life" || fail "seed $seed: $(cat "$scratch/life")"
         grep '^ok life' "$scratch/life"
     done
 }

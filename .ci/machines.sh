@@ -67,6 +67,11 @@ gate_machines_systemd() {
         [ -z "${QUORATE_CASES:-}" ] || return 0
     fi
     cached "dist-$release" released_artifacts
+    if [[ the_page_of_the_last_release =~ ${QUORATE_CASES:-} ]]; then
+        need_release_source
+        in_guest production_upgrade bookworm libgcc-s1 "$tools/dist-$release" "${old_source:?}"
+        [ -z "${QUORATE_CASES:-}" ] || return 0
+    fi
     in_guest systemd bookworm libgcc-s1 "$tools/dist-$release"
 }
 

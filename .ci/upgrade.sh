@@ -29,6 +29,13 @@ need_release() {
     old_programs=${QUORATE_OLD_BINARIES:-${tools:?}/release-$release}
 }
 
+# Sets $old_source to a directory with the release's manual and its units.
+need_release_source() {
+    old_source=${scratch:?}/release-source
+    mkdir -p "$old_source"
+    git archive "$release" docs server/dist | tar -x -C "$old_source"
+}
+
 # Runs the released server in clusters with today's, which must refuse it only if it is pinned below
 # cluster format 5.
 gate_upgrade() {

@@ -4,13 +4,14 @@
 The first is also the admin machine. Prometheus scrapes them from outside.
 """
 
+import contextlib
 import re
 
 from sandbox import artifact  # isort: skip
 
 from guest import Guest, parse_arguments
 from launcher import new_directory, run_cases
-from life.pages import Shell, Step, perform, section, steps
+from life.pages import DOCS, SETUP, Shell, Step, perform, section, steps
 from life.prometheus import check_job
 
 # The manual's second address is the test's own.
@@ -29,36 +30,42 @@ LONGER_TIMEOUTS = """
 """
 
 
-def text(page, heading):
-    return re.sub(r"10\.0\.0\.(\d)", lambda it: ADDRESSES[it[1]], section(page, heading))
+def text(page, heading, docs=DOCS):
+    return re.sub(r"10\.0\.0\.(\d)", lambda it: ADDRESSES[it[1]], section(page, heading, docs))
 
 
-def follow(shell, page, *headings):
+def follow(shell, page, *headings, docs=DOCS):
     for heading in headings:
-        for step in steps(text(page, heading)):
+        for step in steps(text(page, heading, docs)):
             perform(shell, step)
             if step.command.startswith("quoratectl init"):
                 perform(shell, Step(LONGER_TIMEOUTS.strip(), None, {}))
 
 
-def the_production_page(arguments):
-    package, directory = artifact(arguments.artifacts, "*.deb"), new_directory()
-    (directory / "ssh").write_text(SSH)
-    (directory / "ssh").chmod(0o755)
-    files = {f"/root/{package.name}": package, "/usr/bin/ssh": directory / "ssh"}
-    admin = Guest(arguments.tree, files)
+@contextlib.contextmanager
+def machines(tree, files):
+    """Yields the admin machine, which gets the files, and a shell on it."""
+    ssh = new_directory() / "ssh"
+    ssh.write_text(SSH)
+    ssh.chmod(0o755)
+    admin = Guest(tree, files | {"/usr/bin/ssh": ssh})
     for number in "23":
-        Guest(arguments.tree, {}, ADDRESSES[number])
-    shell = Shell(admin.ssh, slowdown=4)
+        Guest(tree, {}, ADDRESSES[number])
     try:
-        follow(shell, "production", "Install", "Create the cluster", "Add users", "Start the backup")
-        (directory / "alerts.yaml").write_text(admin.sh("cat /usr/share/quorate/alerts.yaml"))
-        check_job(text("production", "Monitor"), directory / "alerts.yaml", interval=15)
-        follow(shell, "production", "Check", "Restart or change a setting")
-        follow(shell, "incidents", "From the backup")
+        yield admin, Shell(admin.ssh, slowdown=4)
     except AssertionError as error:
         error.add_note(admin.sh("journalctl --lines 30"))
         raise
+
+
+def the_production_page(arguments):
+    package, alerts = artifact(arguments.artifacts, "*.deb"), new_directory() / "alerts.yaml"
+    with machines(arguments.tree, {f"/root/{package.name}": package}) as (admin, shell):
+        follow(shell, "production", *SETUP)
+        alerts.write_text(admin.sh("cat /usr/share/quorate/alerts.yaml"))
+        check_job(text("production", "Monitor"), alerts, interval=15)
+        follow(shell, "production", "Check", "Restart or change a setting")
+        follow(shell, "incidents", "From the backup")
 
 
 if __name__ == "__main__":

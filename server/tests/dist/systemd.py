@@ -229,7 +229,8 @@ def upgrade(machine, install_the_new_release):
 def upgrade_the_package_and_go_back(machine):
     machine.reset("old")
     machine.package = "either"
-    upgrade(machine, lambda: machine.sh("dpkg --force-confold --install new/*.deb"))
+    keep_format = "echo QUORATE_CLUSTER_FORMAT=5 >>/etc/default/quorate"
+    upgrade(machine, lambda: machine.sh(f"{keep_format}; dpkg --force-confold --install new/*.deb"))
     machine.sh("dpkg --force-confold --install old/*.deb")
     machine.check("before-the-upgrade", "after-the-upgrade")
 

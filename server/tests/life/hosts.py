@@ -22,17 +22,18 @@ PACKAGE_FILES = f"""
     for user in quorate:x:61001 quorate-backup:x:61002; do
         echo $user:${{user##*:}}::/:/bin/false >>/etc/passwd; echo $user: >>/etc/group
     done
-    cd '{DIST}'; install -D -t /etc/systemd/system quorate.service quorate-backup.service
+    cd '{DIST}'
     cp debian/default /etc/default/quorate; cp debian/default-backup /etc/default/quorate-backup
 """
 
 
-def create(servers):
-    """This process becomes the admin machine. `servers` has the program of each release."""
+def create(releases):
+    """This process becomes the admin machine. `releases` has each one's server and `dist`."""
     shutil.copytree(Path(__file__).with_name("bin"), "/run/bin")
-    for release, server in servers.items():
+    for release, (server, dist) in releases.items():
+        units = [dist / "quorate.service", dist / "quorate-backup.service"]
         # The services' users may not be able to reach the originals.
-        run("install", "-D", "-t", f"/run/{release}", server, f"{server}ctl")
+        run("install", "-D", "-t", f"/run/{release}", server, f"{server}ctl", *units)
         Path(f"/run/{release}/usr").mkdir()
         Path(f"/run/{release}/usr/bin").symlink_to(f"/run/{release}")
     run("install", "-D", "-t", "/run/new/usr/lib/quorate", DIST / "check")

@@ -21,6 +21,8 @@ from pathlib import Path
 from launcher import Process
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
+# The sections of production.md that lead to a cluster with users and a backup.
+SETUP = ["Install", "Create the cluster", "Add users", "Start the backup"]
 RETRY_SECONDS = 90
 COMMAND_SECONDS = 300
 ELEMENT = re.compile(
@@ -50,9 +52,9 @@ class Step:
     varies: dict[str, str]  # From example to real value. The steps of a section share it.
 
 
-def section(page: str, heading: str) -> str:
+def section(page: str, heading: str, docs: Path = DOCS) -> str:
     """The text up to the next heading. It must have a code block."""
-    text = (DOCS / f"{page}.md").read_text().split(f"## {heading}\n")[1].split("\n##")[0]
+    text = (docs / f"{page}.md").read_text().split(f"## {heading}\n")[1].split("\n##")[0]
     assert "```" in text, f"{page}.md has no commands below {heading}"
     return text
 

@@ -13,7 +13,7 @@ use super::directory::Directory;
 use super::folders::{CONFIGURATION, Folder};
 use super::issued::{self, ISSUED};
 use super::member::{self, Member, check_name};
-use super::report::{self, Report, START, placement, quoted};
+use super::report::{self, BY_HAND, Report, placement, quoted, script};
 use super::settings::{Flags, Settings};
 use super::update::{Purpose, Update, record_current};
 use crate::atomic_file::in_file;
@@ -150,10 +150,12 @@ fn add_member(directory: &mut Directory, member: &Member, is_standby: bool) -> R
         ("", text)
     };
     let text = format!(
-        "Add the member to the cluster:\n  quoratectl member add {name} --peer-urls {}{flag}\n\
-         Copy its folder to its host, and open these ports:\n{}{START}\n{afterwards}",
-        member.peer_url(),
+        "Open these ports:\n{}Add the member to the cluster, and start it:\n  {} --join {name}\n\
+         {BY_HAND}\nIn that case, first add it yourself:\n  \
+         quoratectl member add {name} --peer-urls {}{flag}\n{afterwards}",
         placement(directory, member, &settings),
+        script(directory),
+        member.peer_url(),
     );
     finish(directory, Purpose::Add(name), text)
 }

@@ -6,6 +6,7 @@
 //! | `ca/1.retired` | One that is no longer trusted |
 //! | `ca/issued/NAME`, `ca/revoked` | Copies of the certificates; see [`super::issued`] |
 //! | `ca/settings.yaml` | The options of `init` and `cert update` |
+//! | `deploy.sh`, `access.yaml` | See [`super::templates`] |
 //! | A member's name | `quorate.yaml`, `server.*`, `peer.*`, the CAs' files, `first-start` |
 //! | A client's name | `env`, `client.*` and the certificates of the client CA |
 //!
@@ -194,7 +195,8 @@ fn create_folders(path: &Path) -> Result<()> {
     synced.map_err(in_file(path))
 }
 
-/// A new file is private to the owner of its folder. A replaced one keeps its owner and mode.
+/// A new file is private to the owner of its folder, and executable if it is a script. A replaced
+/// one keeps its owner and mode.
 fn write_file(path: &Path, text: &str) -> Result<()> {
     path.parent().map(create_folders).transpose()?;
     let file = AtomicFile::create(path)?;
@@ -209,6 +211,9 @@ fn write_file(path: &Path, text: &str) -> Result<()> {
     }
     if let Ok(old) = path.metadata() {
         new.set_permissions(old.permissions())
+            .map_err(in_file(path))?;
+    } else if text.starts_with("#!") {
+        new.set_permissions(Permissions::from_mode(PRIVATE))
             .map_err(in_file(path))?;
     }
     file.commit()

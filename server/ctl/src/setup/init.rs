@@ -10,8 +10,9 @@ use super::cert;
 use super::directory::{AUTHORITIES, Directory};
 use super::folders::{CONFIGURATION, Folder};
 use super::member::{self, Member, ROOT};
-use super::report::{Report, START, placement, quoted};
+use super::report::{BY_HAND, Report, placement, quoted, script};
 use super::settings::{Flags, Settings};
+use super::templates::{ACCESS, DEPLOY};
 use super::update::{Purpose, Update};
 use crate::atomic_file::{check_local, in_file};
 use crate::error::Result;
@@ -66,7 +67,8 @@ impl Init {
         settings.listen_all = self.listen_all;
         settings.write(&mut directory)?;
         cert::add_client_key(&mut directory, ROOT)?;
-        let mut text = "Copy each member's folder to its host, and open these ports:\n".to_owned();
+        ACCESS.write_if_missing(&mut directory)?;
+        let mut text = "Each member has a folder. Open these ports:\n".to_owned();
         for member in &self.members {
             let permit = format!("{}/{}", member.name, Permit::FILE);
             directory.write(&permit, PERMIT_TEXT.to_owned())?;
@@ -80,10 +82,15 @@ impl Init {
             it => it.to_string(),
         };
         text += &format!(
-            "{START}\nOnce all members run:\n  . {}\n  quoratectl status\n\
+            "Start the cluster. This needs `ssh NAME` as root, and quorate_*.deb in this \
+             directory:\n  {} --first-start\n{BY_HAND}\n\
+             Then check it, and turn on authentication with the users in that file:\n  . {}\n  \
+             quoratectl status\n  quoratectl access apply {}\n\
              Keep {} private: it has the CA keys, which `quoratectl cert renew` needs within \
              {lifetime}.",
+            script(&directory),
             quoted(&directory, "root/env"),
+            quoted(&directory, ACCESS.name),
             quoted(&directory, "")
         );
         Report { text, changed }.print(&directory, options)
@@ -114,6 +121,7 @@ impl Init {
             let first_files: &[_] = match folder.as_str() {
                 AUTHORITIES => &["1", "settings.yaml"],
                 ROOT => &["client.key", "env"],
+                name if [ACCESS.name, DEPLOY.name].contains(&name) => &[],
                 _ if self.members.iter().any(|it| it.name == folder) => {
                     &[Permit::FILE, CONFIGURATION]
                 }

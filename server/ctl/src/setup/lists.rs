@@ -13,7 +13,8 @@ use super::folders::{CONFIGURATION, Configuration, Folder, hosts};
 use crate::error::{Error, Result};
 use crate::output::{double_quoted, warn_escaped};
 
-/// Marks the file of a standby. It is a comment because released servers refuse an unknown key.
+/// Marks the file of a standby, for a restore and for `deploy.sh`.
+/// It is a comment because released servers refuse an unknown key.
 pub(crate) const STANDBY_COMMENT: &str = "# A standby: after a restore, add this member again.";
 
 const LIST: &str = "initial-cluster";

@@ -8,11 +8,15 @@ use url::Host;
 
 use super::directory::AUTHORITIES;
 use super::settings::Settings;
+use super::templates::{ACCESS, DEPLOY};
 use super::yaml::Yaml;
 use crate::error::Error;
 
 /// The first client. Its certificate names the user who has the root role.
 pub(super) const ROOT: &str = "root";
+
+/// The directory has other uses for these names.
+const RESERVED: [&str; 3] = [AUTHORITIES, DEPLOY.name, ACCESS.name];
 
 const CLIENT_PORT: u16 = 2379;
 const CLIENT_PORT_MAX: u16 = u16::MAX - 1;
@@ -230,11 +234,11 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c))
         && name.len() <= NAME_BYTES_MAX
-        && name != AUTHORITIES;
+        && !RESERVED.contains(&name);
     is_valid.then_some(()).ok_or_else(|| {
         format!(
             "invalid name {name:?}: begin with a letter or digit, use up to {NAME_BYTES_MAX} of \
-             those and `._-@`, and avoid {AUTHORITIES:?}"
+             those and `._-@`, and avoid {RESERVED:?}"
         )
     })
 }

@@ -13,6 +13,7 @@ mod lists;
 mod member;
 mod report;
 mod settings;
+mod templates;
 mod tls_paths;
 mod update;
 mod yaml;

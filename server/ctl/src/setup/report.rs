@@ -11,19 +11,14 @@ use super::directory::Directory;
 use super::folders::Folder;
 use super::member::Member;
 use super::settings::Settings;
+use super::templates::DEPLOY;
 use crate::error::Result;
 use crate::options::Options;
 use crate::output::{self, outln, printable_lines};
 
-pub(super) const START: &str = "\
-Start it in that folder:
-  quorate --config-file quorate.yaml
-Or, with the packaged unit. If it has run by hand, stop it; the first line then moves its data:
-  test ! -d *.quorate || sudo mv -T *.quorate /var/lib/quorate &&
-    sudo install -D -g quorate -m 640 -t /etc/quorate *.cr[lt] *.key quorate.yaml*
-  sudo mkdir -p /var/lib/quorate; test ! -e first-start || sudo mv first-start /var/lib/quorate
-  echo QUORATE_CONFIG_FILE=/etc/quorate/quorate.yaml | sudo tee -a /etc/default/quorate
-  sudo systemctl enable --now --no-block quorate";
+pub(super) const BY_HAND: &str = "\
+Or, without a service, copy a member's folder to its host, and run there:
+  quorate --config-file quorate.yaml";
 
 #[derive(Default)]
 pub(super) struct Report {
@@ -40,11 +35,16 @@ impl Report {
             folders.entry(folder).or_default().push(file);
         }
         folders.retain(|&it, _| Some(it) != new);
-        if !folders.is_empty() {
+        let has_changes = !folders.is_empty();
+        if has_changes {
             self.text += "\nCopy these folders again:";
         }
         for (folder, files) in folders {
             self.text += &format!("\n  {}: {}", quoted(directory, folder), files.join(", "));
+        }
+        if has_changes {
+            let script = script(directory);
+            self.text += &format!("\n{script} copies those of the members and of the backup.");
         }
         self
     }
@@ -98,7 +98,7 @@ pub(super) fn placement(directory: &Directory, member: &Member, settings: &Setti
     let (folder, host) = (quoted(directory, &member.name), &member.host);
     let (clients, peers) = (member.client_port, member.peer_port);
     let mut line =
-        format!("  {folder} to {host}: TCP {clients} for clients, TCP and UDP {peers} for members");
+        format!("  {folder} on {host}: TCP {clients} for clients, TCP and UDP {peers} for members");
     if let Some(port) = settings.metrics_port {
         line += &format!(", TCP {port} only for Prometheus");
     }
@@ -107,6 +107,11 @@ pub(super) fn placement(directory: &Directory, member: &Member, settings: &Setti
             "\n    It listens on all addresses, since a cloud gives a public one to no interface.";
     }
     line + "\n"
+}
+
+/// The command that runs the deploy script.
+pub(super) fn script(directory: &Directory) -> String {
+    quoted(directory, DEPLOY.name)
 }
 
 /// A path in the directory, as a word for a shell.

@@ -11,6 +11,7 @@ use super::folders::{CONFIGURATION, Folder, LOOPBACK};
 use super::issued::{self, Record};
 use super::lists::Lists;
 use super::settings::Settings;
+use super::templates::DEPLOY;
 use super::tls_paths::TlsPaths;
 use crate::error::{Error, Result};
 use crate::output::warn_escaped;
@@ -76,6 +77,7 @@ impl<'a> Update<'a> {
         }
         let warning = |it| format!("{it}. Correct that, and run `quoratectl cert update`");
         warn_escaped(update.problems.iter().map(warning));
+        DEPLOY.write_if_missing(update.directory)?;
         update.settings.write(update.directory)?;
         update.directory.commit()
     }

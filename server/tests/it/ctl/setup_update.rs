@@ -231,6 +231,48 @@ fn members_whose_folders_have_moved_stay_listed() {
 }
 
 #[test]
+fn the_script_and_the_access_file_keep_the_operators_edits() {
+    let directory = Directory::after(&format!("{INIT}; ctl cert add . deploy"));
+    directory.sh("echo '# mine' | tee -a deploy.sh access.yaml");
+    directory.changes_nothing(INIT, "Nothing has changed");
+    directory.changes_nothing("! ctl cert add . deploy.sh", "invalid name");
+    // As in a directory of 0.6.0, whose cluster has users that no file describes.
+    directory.sh("rm deploy.sh access.yaml; ctl cert update .; test ! -e access.yaml");
+    directory.prints("./deploy.sh --help", "--first-start");
+}
+
+#[test]
+fn the_script_hands_out_each_permit_once() {
+    // This `ssh` logs its arguments, and fails if they match the pattern in `$FAIL`.
+    const SSH: &str = r#"mkdir .bin; cat >.bin/ssh <<'END'; chmod +x .bin/ssh
+#!/bin/sh
+cat >/dev/null; echo $* >>.log
+case $* in $FAIL) exit 1 ;; esac
+END"#;
+    let directory = Directory::after(&format!("{INIT}; {SSH}"));
+    let fails = |pattern: &str, arguments: &str, error: &str| {
+        let script = format!("! FAIL='{pattern}' PATH=$PWD/.bin:$PATH ./deploy.sh {arguments}");
+        directory.prints(&script, error);
+    };
+    let permits = || directory.sh("sed -n 's/ .*touch .*first-start.*//p' .log | xargs");
+
+    fails("c true", "--first-start", "cannot log in with: ssh c");
+    fails("c test*", "--first-start", "c has files");
+    fails("c systemctl cat*", "--first-start", "would not read");
+    fails("b *", "", "cannot copy the folder of b");
+    for arguments in ["typo", "--clear root", "--join ../a"] {
+        fails("", arguments, "has no folder of a member");
+    }
+    assert_eq!(permits(), "\n");
+
+    // The permit may have arrived although the command has failed.
+    fails("b install*", "--first-start", "first-start on b");
+    directory.sh(INIT);
+    fails("", "--first-start", "has had its first start");
+    assert_eq!(permits(), "a b c\n");
+}
+
+#[test]
 fn init_finishes_an_interrupted_run() {
     for missing in [
         "ca/* a b c root",
