@@ -4,6 +4,12 @@
 set -euo pipefail
 shopt -s nullglob
 
+packages=("$PWD"/quorate_*.deb)
+# The data directory may be a link or a mount point, so only the files inside it are moved.
+find_data='find /var/lib/quorate/ -mindepth 1 -maxdepth 1 ! -name lost+found'
+# After some errors the other members still get their turn, and the script fails at its end.
+status=0
+
 usage() {
     cat <<END
 usage: $0 [OPTION] [NAME...]
@@ -19,26 +25,25 @@ END
 }
 
 main() {
-    packages=("$PWD"/quorate_*.deb)
     cd -- "$(dirname -- "$0")"
-    local action=copy_all name
-    case ${1:-}:$# in
-    --help:1) usage && exit ;;
-    --first-start:1) action=first_start && shift ;;
-    --replace:2) action=replace && shift ;;
-    --join:1 | --clear:1) usage >&2 && exit 2 ;;
-    --join:*) action=join_all && shift ;;
-    --clear:*) action=clear_all && shift ;;
-    -*) usage >&2 && exit 2 ;;
-    esac
+    local option='' name
+    if [[ ${1:-} == -* ]]; then
+        option=$1
+        shift
+    fi
     for name; do
         [[ $name == [[:alnum:]]* && $name != */* && -f $name/quorate.yaml ]] ||
             fail "$PWD has no folder of a member $name"
     done
-    # After some errors the other members still get their turn, and the script fails at its end.
-    status=0
-    "$action" "$@"
-    exit "$status"
+    case $option:$# in
+    :*) copy_all "$@" ;;
+    --first-start:0) first_start ;;
+    --join:[1-9]*) join_all "$@" ;;
+    --replace:1) replace "$1" ;;
+    --clear:[1-9]*) clear_all "$@" ;;
+    --help:0) usage ;;
+    *) usage >&2 && status=2 ;;
+    esac
 }
 
 copy_all() {
@@ -189,6 +194,5 @@ fail() {
     exit 1
 }
 
-# The directory may be a link or a mount point.
-find_data='find /var/lib/quorate/ -mindepth 1 -maxdepth 1 ! -name lost+found'
 main "$@"
+exit "$status"
