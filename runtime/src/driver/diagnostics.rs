@@ -59,7 +59,7 @@ impl Driver {
                     .and_then(|it| it.rehearsal_error(node)),
                 format_max: replica.peer_format(node),
                 lag: progress
-                    .as_ref()
+                    .filter(|it| it.last_heard.is_some())
                     .map(|it| last.0.saturating_sub(it.matched.0)),
                 progress,
             };

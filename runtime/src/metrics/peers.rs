@@ -161,8 +161,11 @@ impl PeerMetrics {
         self.exported.lag_time.clear();
         for (name, progress) in followers {
             let peer = PeerLabel { peer: name.clone() };
-            let lag = last.0.saturating_sub(progress.matched.0);
-            self.exported.lag.get_or_create(&peer).set(gauge(lag));
+            // A new leader does not know a follower's log until the follower responds.
+            if progress.last_heard.is_some() {
+                let lag = last.0.saturating_sub(progress.matched.0);
+                self.exported.lag.get_or_create(&peer).set(gauge(lag));
+            }
             let seconds = progress.lag.as_secs_f64();
             self.exported.lag_time.get_or_create(&peer).set(seconds);
         }

@@ -66,7 +66,7 @@ pub struct PeerStatus {
     pub redial_error: Option<PeerError>,
     /// The highest cluster format in its last handshake.
     pub format_max: Option<ClusterFormat>,
-    /// Log entries that it has not acknowledged. Known only on the leader.
+    /// Log entries that it has not acknowledged. Known only on the leader, once it has responded.
     pub lag: Option<u64>,
     /// Its replication state. Known only on the leader.
     pub progress: Option<MemberProgress>,
