@@ -10,6 +10,7 @@ command has taken effect. If it fails, the launcher prints the logs and exits wi
   follower                Prints the URL of a follower, or of the only member.
   port                    Prints a free port.
   kill [URL]              Kills this server, or all of them.
+  freeze URL              Stops this server's process with SIGSTOP. `thaw URL` continues it.
   start URL [FLAG...]     Starts a killed server again, with these flags instead of the first ones.
   terminate               Sends SIGTERM to the members. Each must exit with status 0 in time.
 
@@ -50,6 +51,10 @@ class Session:
             case ["kill", *urls]:
                 for url in urls or self.servers:
                     self.servers[url].stop()
+            case ["freeze", url]:
+                self.servers[url].child.send_signal(signal.SIGSTOP)
+            case ["thaw", url]:
+                self.servers[url].child.send_signal(signal.SIGCONT)
             case ["start", url, *flags]:
                 self.servers[url].start(*flags)
                 self.servers[url].wait_healthy()
