@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { enableAuth, password, signIn } from './accounts.mjs';
 import { eventually } from './cluster.mjs';
-import { assertValue, scenario } from './fixture.mjs';
+import { assertValue, becomes, scenario } from './fixture.mjs';
 
 scenario('a restricted user has exactly the granted access', async ({ page, db, ui }) => {
   for (const key of ['/app/own', 'a', 'b', 'c', 'd', 'one', 'one2']) await db.put(key, 'old');
@@ -45,6 +45,56 @@ scenario('a restricted user has exactly the granted access', async ({ page, db, 
   assert.deepEqual(await ui.rows(), []);
 });
 
+scenario('Keys and History say what a restricted user cannot see', async ({ page, db, ui }) => {
+  await db.v2('PUT', '/app?dir=true&ttl=7000');
+  for (const key of ['/app/own/a', '/app/own/sub/b', '/app/read', '/app/secret']) {
+    for (const value of ['old', 'new']) await db.put(key, value);
+  }
+  await enableAuth(db, [['READWRITE', '/app/own/', '/app/own0'], ['READ', '/app/read', '']]);
+  const denied = [];
+  page.on('response', response => {
+    if ([401, 403].includes(response.status())) denied.push(new URL(response.url()).pathname);
+  });
+  await ui.open('keys?dir=/app/');
+  await signIn(ui, 'alice');
+  await ui.sees('3 keys', ui.region('Details'));
+  await ui.sees('Keys that you cannot read are not counted');
+  assert.doesNotMatch(await ui.region('Details').innerText(), /Delete|undo/);
+  await ui.row('read').click();
+  await ui.sees('None that you can see', ui.region('Details'));
+  await ui.region('Details').getByRole('link', { name: 'History' }).click();
+  await ui.sees('No earlier versions');
+  assert.equal(await ui.button('Restore').count(), 0);
+  await ui.open('history?key=/app/own/a');
+  await ui.button('Restore').click();
+  await ui.submit('Restore');
+  await assertValue(db, '/app/own/a', 'old');
+
+  await ui.open('keys?dir=/app/own/sub/');
+  await ui.button('Delete directory').click();
+  await ui.submit('Delete');
+  await page.getByRole('link', { name: 'Undo the deletion' }).click();
+  await ui.button('Undo from here').first().click();
+  await ui.choose('Undo');
+  await ui.submit('Close');
+  await assertValue(db, '/app/own/sub/b', 'new');
+  assert.doesNotMatch(await page.innerText('body'), /secret/);
+  assert.deepEqual(denied, []);
+
+  await ui.open('history?key=/app/own');
+  await ui.sees('Permission denied');
+  await page.getByRole('link', { name: 'the directory /app/own/' }).click();
+  await ui.button('Undo from here').first().waitFor();
+  await ui.open('keys');
+  await ui.button('New key').click();
+  await ui.field('Key').fill('/app/read');
+  await ui.field('Expiry').selectOption('After a TTL');
+  await ui.field('TTL in seconds').fill('600');
+  await ui.choose('Create');
+  await ui.sees('Permission denied', ui.dialog);
+  assert.deepEqual(await db.leases(), []);
+});
+
 scenario('a user with v2 patterns sees those keys and their TTLs', async ({ db, ui }) => {
   await db.v2('PUT', '/app/session?value=x&ttl=7000');
   await db.v2('PUT', '/other?value=x');
@@ -82,6 +132,29 @@ scenario('renews an expired token without asking', async ({ page, db, ui }) => {
   await eventually(() => assert.rejects(db.get('/key'), /invalid auth token/));
   await ui.submit('Save');
   await ui.sees('renewed', ui.region('Details'));
+
+  /** Waits for the end of a new token, which outlives the one that the page has now. */
+  async function untilExpired() {
+    db.token = '';
+    db.token = (await db.v3('auth/authenticate', { name: 'root', password })).token;
+    await eventually(() => assert.rejects(db.get('/key'), /invalid auth token/));
+  }
+  await ui.open('history?dir=/');
+  await ui.button('Undo from here').first().click();
+  await ui.sees('1 to update');
+  await untilExpired();
+  await ui.choose('Undo');
+  await ui.sees('The undo is complete');
+  await ui.submit('Close');
+  await becomes(() => page.locator('.feed .preview').allTextContents(), ['old', 'renewed', 'old']);
+
+  await ui.open('load');
+  await ui.button('New limit').click();
+  await ui.field('Name').fill('/app/');
+  await ui.field('Keys').fill('5');
+  await untilExpired();
+  await ui.submit('Save');
+  await ui.sees('prefix /app/', ui.region('Limits'));
 }, { flags: ['--auth-token', 'jwt,ttl=3s'] });
 
 scenario('finds the keys of a user whom the browser identifies', async ({ page, db, ui }) => {

@@ -34,8 +34,7 @@ scenario('shows each member once, and the clients of all', async ({ page, member
   assert.doesNotMatch(await page.getByRole('row', { name: 'Follower' }).first().innerText(), /–/);
   await ui.assertContained();
 
-  await fetch(`${third.url}/admin/limits?prefix=${base64('/slow/')}`,
-    { method: 'PUT', body: '{"callsPerSecond":5}' });
+  await third.limit('/slow/', { callsPerSecond: 5 });
   await eventually(async () => {
     await third.many('kv/range', Array(10).fill({ key: base64('/slow/key') }));
     const legend = await ui.region('Calls delayed by a limit').allInnerTexts();

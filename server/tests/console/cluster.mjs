@@ -66,6 +66,31 @@ class Member {
     return this.#launch('kill', this.url);
   }
 
+  /** Stalls the process. The kernel still accepts its connections and requests. */
+  freeze() {
+    return this.#launch('freeze', this.url);
+  }
+
+  thaw() {
+    return this.#launch('thaw', this.url);
+  }
+
+  /** Sets a rule. @param {string} prefix @param {object} limits */
+  async limit(prefix, limits) {
+    const query = new URLSearchParams({ prefix: base64(prefix) });
+    const response = await fetch(`${this.url}/admin/limits?${query}`,
+      { method: 'PUT', body: JSON.stringify(limits) });
+    assert.ok(response.ok, await response.text());
+  }
+
+  async limits() {
+    return (await (await fetch(`${this.url}/admin/limits`)).json()).limits;
+  }
+
+  async leases() {
+    return (await this.v3('lease/leases')).leases ?? [];
+  }
+
   /** @param {string} path @param {object} request */
   async v3(path, request = {}) {
     const response = await fetch(`${this.url}/v3/${path}`, {
@@ -119,6 +144,15 @@ class Member {
     return this.v3('kv/deleterange', { key: base64(key), range_end: base64(end) });
   }
 }
+
+/** With the default timeout, a busy machine can cause elections of its own. */
+export const SLOW_ELECTIONS = ['--election-timeout', '3000'];
+
+/** @param {Member[]} members */
+export const leaderOf = members => eventually(async () => {
+  const { name } = await (await fetch(`${members[0].url}/v2/members/leader`)).json();
+  return members.find(member => member.name === name) ?? assert.fail('no leader');
+});
 
 /** @param {number} size @param {string[]} flags */
 export async function startCluster(size, flags = []) {

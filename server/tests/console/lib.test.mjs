@@ -2,8 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
+import { exactSize, parseAmount } from '../../src/console/assets/lib/amount.js';
 import * as bytes from '../../src/console/assets/lib/bytes.js';
-import { diff } from '../../src/console/assets/lib/diff.js';
+import { diff, diffLine } from '../../src/console/assets/lib/diff.js';
 import { covers, keyRange, merge, prefixRange } from '../../src/console/assets/lib/ranges.js';
 import { treemap } from '../../src/console/assets/lib/treemap.js';
 
@@ -43,6 +44,52 @@ test('a diff reproduces both sides and keeps common lines', () => {
     assert.equal(hunks.flatMap(it => [...it.same, ...it.added]).join(''), b);
   }
   assert.deepEqual(diff([...'xabyc'], [...'abzcw']).flatMap(it => it.same), [...'abc']);
+});
+
+test('a diff is minimal, however far apart the changes are', () => {
+  const common = (a, b) => (!a || !b ? 0
+    : a[0] === b[0] ? 1 + common(a.slice(1), b.slice(1))
+      : Math.max(common(a.slice(1), b), common(a, b.slice(1))));
+  const texts = words('abc', 4);
+  for (const [a, b] of texts.flatMap(a => texts.map(b => [a, b]))) {
+    assert.equal(diff(a, b).map(it => it.same).join('').length, common(a, b), `${a} ${b}`);
+  }
+  const lines = Array.from({ length: 100_000 }, (_, at) => `${at}`);
+  const hunks = diff(lines, lines.with(0, 'a').with(50_000, 'b').with(-1, 'c'));
+  assert.deepEqual(hunks.flatMap(it => it.removed), ['0', '50000', '99999']);
+});
+
+test('the changes in a line reproduce both sides, and split no character', () => {
+  const texts = words(['é', 'è', 'ɩ', 'a', '€'.repeat(12)], 3).map(bytes.fromText);
+  for (const [a, b] of texts.flatMap(a => texts.map(b => [a, b]))) {
+    const hunks = diffLine(a, b);
+    for (const [side, line] of [['removed', a], ['added', b]]) {
+      const parts = hunks.flatMap(it => [it.same, it[side]]);
+      assert.equal(parts.map(bytes.toText).join(''), bytes.toText(line));
+    }
+  }
+});
+
+test('amounts follow the rules of quoratectl, and may be grouped by commas', () => {
+  for (const [kind, text, amount] of [
+    ['count', ' 0 ', 0], ['count', '1,000', 1000], ['count', '12,345,678', 12_345_678],
+    ['size', '512 B', 512], ['size', '10MB', 10_000_000], ['size', '1.5 mib', 1_572_864],
+    ['size', '.5k', 512], ['size', '2Gi', 2 ** 31], ['size', '1,023 KiB', 1023 * 1024],
+    ['size', '4.35 kB', 4350], ['size', '0.9999 KiB', 1023],
+  ]) {
+    assert.equal(parseAmount('It', text, kind), amount, text);
+  }
+  const wrong = ['', '.', '1.000', '2.9', '1,5', '0,500', '1,0000', '1 000', '-1', '1e3', '0x10'];
+  for (const text of [...wrong, '1k', '1 B']) {
+    assert.throws(() => parseAmount('It', text, 'count'), /It must be a whole number/, text);
+  }
+  for (const text of [...wrong, '1.5 B', 'MiB', '1,5 MiB', '1.2.3 MiB', '1 Mbit']) {
+    assert.throws(() => parseAmount('It', text, 'size'), /It must be a number of bytes/, text);
+  }
+  assert.throws(() => parseAmount('It', '9007199254740993', 'count'), /too large/);
+  for (const amount of [0, 1, 1024, 1025, 3 << 19, 10 ** 9, 2 ** 52]) {
+    assert.equal(parseAmount('It', exactSize(amount), 'size'), amount);
+  }
 });
 
 test('a treemap has boxes of the right areas that do not overlap', () => {

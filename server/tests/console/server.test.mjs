@@ -3,16 +3,8 @@
 import assert from 'node:assert/strict';
 import { readFile, readdir } from 'node:fs/promises';
 import { join } from 'node:path';
-import { eventually } from './cluster.mjs';
+import { SLOW_ELECTIONS, eventually, leaderOf } from './cluster.mjs';
 import { assertValue, scenario } from './fixture.mjs';
-
-/** With the default timeout, a busy machine can cause elections of its own. */
-const SLOW_ELECTIONS = ['--election-timeout', '3000'];
-
-const leaderOf = members => eventually(async () => {
-  const { name } = await (await fetch(`${members[0].url}/v2/members/leader`)).json();
-  return members.find(member => member.name === name) ?? assert.fail('no leader');
-});
 
 scenario('follows a leader change and the loss of quorum', async ({ page, members, ui }) => {
   const old = await leaderOf(members);

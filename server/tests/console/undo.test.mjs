@@ -99,6 +99,8 @@ scenario('leaves locks and expired directories, and notices a loss', async ({ pa
   await becomes(() => plan(page), [
     'Create/app/long/key with a new lease for the rest of its TTL', 'Create/app/victim ',
     'Skip/app/short/key its lease or TTL has ended',
+    'Skip/app/lock/1a it looks like part of a lock',
+    'Skip/app/lock/1b it looks like part of a lock',
   ]);
   await ui.sees('Leaving 2 keys of locks or elections unchanged');
   await page.route('**/kv/txn', async route => {

@@ -73,11 +73,10 @@ function signIn() {
       field('User name', name), field('Password', password),
       !isSecureContext && h('p', 'muted', 'This connection does not encrypt your password.'),
     ],
-    action: 'Sign in',
+    action: 'Sign in', success: 'You are signed in.', mayStack: true,
     async onSubmit() {
       await authenticate(name.value, password.value);
-      await refreshAccess();
-      render();
+      await checkAccess();
     },
   });
 }
@@ -105,5 +104,10 @@ addEventListener('keydown', event => {
 fill(document.body, ...header.elements, main);
 render();
 const forever = new AbortController().signal;
-const checkAccessSoon = repeat(checkAccess, 5000, forever);
-repeat(() => monitor.poll(), 2000, forever);
+/** @type {unknown} */
+let monitoring;
+const checkAccessSoon = repeat(async () => {
+  await checkAccess();
+  // The monitor asks for details only if the user may see them, so it waits for the first check.
+  monitoring ??= repeat(() => monitor.poll(), 2000, forever);
+}, 5000, forever);

@@ -50,6 +50,8 @@ export async function refreshAccess() {
 async function loadAccess({ authEnabled, user }, signedIn) {
   if (authEnabled && signedIn) return userAccess('signed-in', signedIn);
   if (authEnabled && user) return userAccess('certificate', user);
+  // The member logs each denied request, and reports a client that keeps sending them.
+  if (authEnabled) return SIGNED_OUT;
   try {
     // This fails with the reason if the v3 API is not available.
     await call('kv/range', { key: btoa('\0'), count_only: true, serializable: true });
@@ -57,7 +59,7 @@ async function loadAccess({ authEnabled, user }, signedIn) {
     if (!needsToken(error)) throw error;
     return SIGNED_OUT;
   }
-  return authEnabled ? SIGNED_OUT : OPEN;
+  return OPEN;
 }
 
 /** @param {Access['state']} state @param {string} user @returns {Promise<Access>} */

@@ -1,6 +1,7 @@
 // The `/admin` routes that list a range's changes with their times.
 
 import { encodeRange, prefixRange } from '../lib/ranges.js';
+import { canRead } from './access.js';
 import { ApiError, adminRequest } from './gateway.js';
 import { decodeKv } from './kv.js';
 
@@ -64,9 +65,9 @@ export async function leaderTime() {
  */
 export const changesAround = (range, revision) =>
   Promise.all([revision, revision + 1n].map(async from => {
-    const read = (/** @type {KeyRange} */ keys) => readChanges(keys, { from, to: from });
+    const keys = canRead(prefixRange('')) ? prefixRange('') : range;
     try {
-      return (await read(prefixRange('')).catch(() => read(range))).changes.at(0);
+      return (await readChanges(keys, { from, to: from })).changes.at(0);
     } catch (error) {
       if (error instanceof TooOld) return undefined;
       throw error;

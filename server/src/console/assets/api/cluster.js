@@ -1,7 +1,7 @@
 // Polls the state of all members, which the serving one collects. That needs no quorum.
 
 import { access } from './access.js';
-import { plainRequest } from './gateway.js';
+import { adminRequest, plainRequest } from './gateway.js';
 
 /** @typedef {import('./types.js').Health & {traffic?: import('./types.js').Traffic}} Snapshot */
 
@@ -12,8 +12,9 @@ export const WINDOW_SECONDS = 600;
 export const POINT_SECONDS = 5;
 
 /** @param {string} path */
-const optionalJson = path => plainRequest(path, { signal: AbortSignal.timeout(TIMEOUT_MS) })
-  .then(response => (response.ok ? response.json() : undefined)).catch(() => undefined);
+const optionalJson = (path, request = plainRequest) =>
+  request(path, { signal: AbortSignal.timeout(TIMEOUT_MS) })
+    .then(response => (response.ok ? response.json() : undefined)).catch(() => undefined);
 
 async function readHealth() {
   const path = 'admin/health?members=all';
@@ -24,11 +25,22 @@ async function readHealth() {
 /** @returns {Promise<import('./types.js').Events | undefined>} */
 export const readEvents = () => optionalJson('admin/events');
 
+/**
+ * Without credentials, only v2 lists the members. If v2 is off, that is no denied request.
+ * @returns {Promise<{members: import('./types.js').Address[]} | undefined>}
+ */
+const readAddresses = () => (access.state === 'signed-out'
+  ? optionalJson('v2/members') : optionalJson('members', adminRequest));
+
 /** Emits `change` after each poll. */
 export class Monitor extends EventTarget {
   /** The last successful poll. @type {Snapshot | undefined} */
   snapshot;
   isReachable = true;
+  /** The members' client URLs, for when this one fails. @type {import('./types.js').Address[]} */
+  addresses = [];
+  /** The members and the user for which `addresses` was read. */
+  #addressesFor = '';
   /** By member ID. @type {Map<string, {seconds: number, points: import('./types.js').Point[]}>} */
   #lines = new Map();
 
@@ -38,6 +50,16 @@ export class Monitor extends EventTarget {
     if (traffic) this.#keepLines(traffic);
     if (this.isReachable) this.snapshot = { ...health, traffic };
     this.dispatchEvent(new Event('change'));
+    if (this.isReachable) await this.#updateAddresses();
+  }
+
+  /** A member publishes its URLs when it starts, so they are read again whenever one returns. */
+  async #updateAddresses() {
+    const members = this.snapshot?.members.map(({ id, name, error }) => [id, name, !error]);
+    const inputs = JSON.stringify([members, access.user]);
+    if (inputs === this.#addressesFor) return;
+    this.#addressesFor = inputs;
+    this.addresses = (await readAddresses())?.members ?? this.addresses;
   }
 
   /**

@@ -1,10 +1,11 @@
 // Transport for the v3 JSON gateway: credentials, token renewal, errors and streams.
 
 import { fromText } from '../lib/bytes.js';
+import { message } from '../lib/format.js';
 
-/** The gRPC status of a request that may or may not have been applied. */
-export const UNAVAILABLE = 14;
 const UNKNOWN = 2;
+const DEADLINE_EXCEEDED = 4;
+const UNAVAILABLE = 14;
 
 /** Longer than the server's own request timeout with default flags. */
 const TIMEOUT_MS = 20_000;
@@ -21,7 +22,10 @@ const EXPLANATIONS = [
 ];
 
 export class ApiError extends Error {
-  /** @param {number} code A gRPC status code. @param {string} reason The server's text. */
+  /**
+   * @param {number} code A gRPC status code, or the HTTP status of an `/admin` route.
+   * @param {string} reason The server's text.
+   */
   constructor(code, reason) {
     const text = reason.replace(/^.*etcdserver: (mvcc: )?/, '');
     const explanation = EXPLANATIONS.find(([pattern]) => pattern.test(text));
@@ -34,6 +38,33 @@ export class ApiError extends Error {
 /** @param {unknown} error @param {RegExp} pattern */
 export const hasReason = (error, pattern) =>
   error instanceof ApiError && pattern.test(error.reason);
+
+/** A write has failed in a way that does not tell whether it was applied. */
+export class Unconfirmed extends Error {
+  /** @param {unknown} cause */
+  constructor(cause) {
+    super(`${message(cause)} The change may still take effect. Trying again is safe.`, { cause });
+  }
+}
+
+/**
+ * Awaits a write. Any failure other than `Unconfirmed` means that nothing was written.
+ * @template T @param {Promise<T>} request
+ */
+export async function outcomeOf(request) {
+  try {
+    return await request;
+  } catch (error) {
+    throw isRefusal(error) ? error : new Unconfirmed(error);
+  }
+}
+
+/** @param {unknown} error */
+function isRefusal(error) {
+  if (!(error instanceof ApiError) || hasReason(error, /timed out|deadline exceeded/)) return false;
+  if (hasReason(error, /no leader|not capable|returned status 501/)) return true;
+  return error.code !== UNAVAILABLE && error.code !== DEADLINE_EXCEEDED && error.code < 500;
+}
 
 /** @param {unknown} error */
 export const needsToken = error =>

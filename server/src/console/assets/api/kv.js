@@ -2,11 +2,12 @@
 
 import { encodeRange, keyRange, prefixRange } from '../lib/ranges.js';
 import { readableParts } from './access.js';
-import { ApiError, UNAVAILABLE, call, hasReason } from './gateway.js';
+import { Unconfirmed, call, outcomeOf } from './gateway.js';
 
 /** @import { Bytes } from '../lib/bytes.js' */
 /** @import { KeyRange } from '../lib/ranges.js' */
 /** @typedef {ReturnType<typeof decodeKv>} Kv */
+/** @typedef {'keep' | 'never' | number} Expiry A number is the TTL of a new lease, in seconds. */
 
 /** A compare-and-swap failed. */
 export class Conflict extends Error {
@@ -57,16 +58,7 @@ export async function countKeys(prefix) {
 }
 
 /** @param {object} request */
-async function transact(request) {
-  try {
-    return await call('kv/txn', request, { needsLeader: true });
-  } catch (error) {
-    if (error instanceof ApiError && error.code === UNAVAILABLE && !hasReason(error, /no leader/)) {
-      error.message += ' The change may still take effect. Trying again is safe.';
-    }
-    throw error;
-  }
-}
+const transact = request => outcomeOf(call('kv/txn', request, { needsLeader: true }));
 
 /**
  * Returns the revision of the write.
@@ -83,23 +75,61 @@ export async function compareAndSwap(key, expected, operation) {
   return BigInt(header.revision);
 }
 
-/**
- * @param {Bytes} key @param {Bytes} value
- * @param {Kv | undefined} expected The state to replace; undefined if the key must be new.
- * @param {'keep' | 'never' | number} expiry A number is the TTL of a new lease, in seconds.
- */
-export async function put(key, value, expected, expiry) {
-  const lease = typeof expiry === 'number'
-    ? (await call('lease/grant', { TTL: expiry }, { needsLeader: true })).ID
-    : undefined;
-  const ignore_lease = expiry === 'keep' && expected !== undefined;
-  try {
-    const request_put = { key: btoa(key), value: btoa(value), lease, ignore_lease };
-    await compareAndSwap(key, expected, { request_put });
-  } catch (error) {
-    // After any other error the put may have been applied, and revoking would delete the key.
-    if (lease && error instanceof Conflict) call('lease/revoke', { ID: lease }).catch(() => {});
-    throw error;
+/** @param {number} TTL In seconds. */
+export const grantLease = async TTL =>
+  BigInt((await call('lease/grant', { TTL }, { needsLeader: true })).ID);
+
+/** If this fails, the lease remains until it expires. @param {bigint} ID */
+export async function revokeUnused(ID) {
+  await call('lease/revoke', { ID }, { needsLeader: true }).catch(() => {});
+}
+
+/** Makes the attempts of one dialog to write a key. */
+export class KeyWriter {
+  /**
+   * The attempts that may have been applied.
+   * @type {{key: Bytes, value: Bytes, expiry: Expiry, lease?: bigint}[]}
+   */
+  #unconfirmed = [];
+
+  /**
+   * @param {Bytes} key @param {Bytes} value
+   * @param {Kv | undefined} expected The state to replace; undefined if the key must be new.
+   * @param {Expiry} expiry
+   * @returns {Promise<void>}
+   */
+  async put(key, value, expected, expiry) {
+    try {
+      await this.#attempt(key, value, expected, expiry);
+    } catch (error) {
+      // An earlier attempt that was applied after all is no conflict with another client.
+      const current = error instanceof Conflict ? error.current : undefined;
+      const own = this.#unconfirmed.find(it => it.key === key && it.value === current?.value
+        && (it.lease ?? current.lease) === current.lease);
+      if (!own) throw error;
+      if (own.value !== value || own.expiry !== expiry) {
+        await this.#attempt(key, value, current, expiry);
+      }
+    }
+  }
+
+  /**
+   * @param {Bytes} key @param {Bytes} value @param {Kv | undefined} expected @param {Expiry} expiry
+   */
+  async #attempt(key, value, expected, expiry) {
+    const lease = typeof expiry === 'number' ? await grantLease(expiry) : undefined;
+    const ignore_lease = expiry === 'keep' && expected !== undefined;
+    try {
+      const request_put = { key: btoa(key), value: btoa(value), lease, ignore_lease };
+      await compareAndSwap(key, expected, { request_put });
+    } catch (error) {
+      // A browser or a proxy may repeat a request whose connection broke.
+      if (lease && error instanceof Conflict && error.current?.lease === lease) return;
+      // Revoking the lease of a put that was applied would delete the key.
+      if (error instanceof Unconfirmed) this.#unconfirmed.push({ key, value, expiry, lease });
+      else if (lease) await revokeUnused(lease);
+      throw error;
+    }
   }
 }
 

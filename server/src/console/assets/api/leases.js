@@ -45,6 +45,23 @@ export async function scanKeys(prefix, isWanted, signal) {
   return { kvs, scanned, rest: range?.start };
 }
 
+/**
+ * Scans for the contenders whose names start with `name`. As for `quoratectl lock` and `elect`, it
+ * may also be a name within their directories.
+ * @param {Bytes} name @param {AbortSignal} signal @returns {Promise<Scan>}
+ */
+export async function scanContenders(name, signal) {
+  const scan = await scanKeys(name, queueOf, signal);
+  for (const prefix of [`/_locks/${name}`, `/_elections/${name}`]) {
+    if (prefix.startsWith(name)) continue;
+    const { kvs, scanned, rest } = await scanKeys(prefix, queueOf, signal);
+    scan.kvs = scan.kvs.concat(kvs);
+    scan.scanned += scanned;
+    scan.rest ??= rest;
+  }
+  return scan;
+}
+
 export async function leaseIds() {
   const { leases = [] } = await call('lease/leases', {}, { needsLeader: true });
   return leases.map(lease => BigInt(lease.ID));

@@ -40,6 +40,12 @@ export interface Member extends Partial<Record<MemberFigure, number | null>> {
   leader?: string | null;
 }
 
+export interface Address {
+  id: string;
+  name: string;
+  clientURLs: string[];
+}
+
 export interface Responses {
   'auth/role/get': { perm?: { permType?: string; key?: string; range_end?: string }[] };
   'auth/role/list': { roles?: string[] };
@@ -132,7 +138,6 @@ export type Limit = Record<LimitField | LimitUse, number | null>
   & { id: number; prefix?: string; user?: string; waiting: number; refused: number };
 
 export interface Space {
-  limits: Limit[];
   keys: Breakdown;
   quotaBytes: number | null;
   history: (Breakdown & { isEstimate: boolean }) | null;
@@ -141,7 +146,7 @@ export interface Space {
 
 export type LoadColumn = 'calls' | 'receivedBytes' | 'sentBytes' | 'meanMs' | 'maxMs' | 'watches'
   | 'events' | 'lagRevisions' | 'stalledSeconds' | 'leases' | 'leasesHeld' | 'memoryBytes'
-  | 'refused';
+  | 'refused' | 'denied';
 
 /** `meanMs`, `maxMs` and `leasesHeld` may be `null` or missing, which counts as 0. */
 export type LoadRow = Record<LoadColumn | 'load', number>

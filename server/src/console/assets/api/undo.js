@@ -4,8 +4,8 @@ import { number, size } from '../lib/format.js';
 import { prefixRange } from '../lib/ranges.js';
 import { inParallel, sleep } from '../lib/tasks.js';
 import { readChanges, removedDirectories } from './changes.js';
-import { call, hasReason } from './gateway.js';
-import { Conflict, compareAndSwap, get } from './kv.js';
+import { Unconfirmed, hasReason } from './gateway.js';
+import { Conflict, compareAndSwap, get, grantLease, revokeUnused } from './kv.js';
 import { leaseState, queueOf } from './leases.js';
 
 /** @import { Bytes } from '../lib/bytes.js' */
@@ -16,6 +16,7 @@ import { leaseState, queueOf } from './leases.js';
  * @property {State} [target] The key at the revision to restore.
  * @property {State} [current] The key when the history was read.
  * @property {boolean} [hasExpired] Whether the lease or TTL of `target` has ended.
+ * @property {boolean} [isUnconfirmed] Whether a write was sent whose outcome is unknown.
  * @property {bigint} [written] A revision at which the undo had restored the key.
  */
 /** @typedef {'restored' | 'conflict' | 'expired' | 'too large' | 'lost'} Outcome */
@@ -89,7 +90,7 @@ export async function planUndo(prefix, to, onProgress, signal) {
   }
   const rest = others.filter(step => !isRestored(step.target, step.current));
   await markExpired(rest, signal);
-  return { steps: rest, locks: differing.length - others.length, revision };
+  return { steps: rest, locks: differing.filter(isLock), revision };
 }
 
 /**
@@ -152,15 +153,16 @@ export function selectWrites(steps, withExpired) {
  * @param {Step[]} steps @param {(step: Step, outcome: Outcome) => void} onOutcome
  * @param {AbortSignal} signal
  */
-export function applyUndo(steps, onOutcome, signal) {
-  /** Keys whose TTLs end in the same second share a lease. @type {Map<number, Promise<string>>} */
+export async function applyUndo(steps, onOutcome, signal) {
+  /** Keys whose TTLs end in the same second share a lease. @type {Map<number, Promise<bigint>>} */
   const leases = new Map();
+  /** The leases that may have keys. @type {Set<bigint | undefined>} */
+  const used = new Set();
   /** @param {number} deadline */
   function leaseUntil(deadline) {
     const second = Math.ceil(deadline / 1000);
     const TTL = Math.min(TTL_MAX, Math.ceil(second - performance.now() / 1000));
-    const lease = leases.get(second)
-      ?? call('lease/grant', { TTL }, { needsLeader: true }).then(reply => reply.ID);
+    const lease = leases.get(second) ?? grantLease(TTL);
     leases.set(second, lease);
     return lease;
   }
@@ -175,18 +177,30 @@ export function applyUndo(steps, onOutcome, signal) {
       step.written = await compareAndSwap(key, current, target
         ? { request_put: { key: btoa(key), value: btoa(target.value), lease } }
         : { request_delete_range: { key: btoa(key) } });
+      used.add(lease);
       return 'restored';
     } catch (error) {
+      if (error instanceof Unconfirmed) {
+        used.add(lease);
+        step.isUnconfirmed = true;
+      }
       if (hasReason(error, /lease not found/)) return 'expired';
       if (hasReason(error, /too large|larger than/)) return 'too large';
       if (!(error instanceof Conflict)) throw error;
       // The guard also fails after an earlier attempt whose response was lost.
       step.written = error.current?.revision;
+      used.add(error.current?.lease);
       return isRestored(target, error.current) ? 'restored' : 'conflict';
     }
   }
 
-  return inParallel(steps, async step => onOutcome(step, await write(step)), signal);
+  try {
+    await inParallel(steps, async step => onOutcome(step, await write(step)), signal);
+  } finally {
+    for (const granted of await Promise.allSettled(leases.values())) {
+      if (granted.status === 'fulfilled' && !used.has(granted.value)) revokeUnused(granted.value);
+    }
+  }
 }
 
 /**

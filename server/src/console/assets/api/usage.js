@@ -1,9 +1,9 @@
 // What fills the store, who loads the members, and the limits on both. Names in these responses
 // are already escaped.
 
-import { ApiError, adminRequest } from './gateway.js';
+import { ApiError, adminRequest, hasReason, outcomeOf } from './gateway.js';
 
-/** @import { MemberLoad, Space, Subject } from './types.js' */
+/** @import { Limit, MemberLoad, Space, Subject } from './types.js' */
 
 /**
  * @param {string} route @param {Record<string, string | number | boolean>} parameters
@@ -28,9 +28,15 @@ export const readSpace = (prefix, depth, limit, history = false) =>
 /** @param {number} seconds @returns {Promise<{members: MemberLoad[]}>} */
 export const readLoad = seconds => call('top', { seconds, members: 'all' });
 
+/** @returns {Promise<Limit[]>} */
+export const readLimits = async () => (await call('limits', {})).limits;
+
 /** `null` lifts a limit. @param {Subject} subject @param {Record<string, number | null>} limits */
 export const setLimit = (subject, limits) =>
-  call('limits', subject, { method: 'PUT', body: JSON.stringify(limits) });
+  outcomeOf(call('limits', subject, { method: 'PUT', body: JSON.stringify(limits) }));
 
-/** @param {Subject} subject */
-export const removeLimit = subject => call('limits', subject, { method: 'DELETE' });
+/** A rule that is already gone counts as removed. @param {Subject} subject */
+export const removeLimit = subject =>
+  outcomeOf(call('limits', subject, { method: 'DELETE' })).catch(error => {
+    if (!hasReason(error, /there is no rule/)) throw error;
+  });

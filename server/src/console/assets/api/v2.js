@@ -2,6 +2,8 @@
 // v2 is disabled, the key is not a v2 path, or the user lacks permission.
 
 import { fromText, percentEncode } from '../lib/bytes.js';
+import { keyRange, prefixRange } from '../lib/ranges.js';
+import { canRead } from './access.js';
 import { plainRequest, textChunks } from './gateway.js';
 import { countKeys } from './kv.js';
 
@@ -10,6 +12,8 @@ import { countKeys } from './kv.js';
 
 /** v2 cannot page a listing, so a longer one is abandoned. */
 const LISTING_LENGTH_MAX = 512 * 1024;
+/** Each directory above a key costs one request. */
+const DIRECTORIES_MAX = 32;
 
 let isDisabled = false;
 
@@ -31,8 +35,10 @@ async function lookUp(path, withChildren) {
   for await (const chunk of textChunks(response)) {
     text += chunk;
     if (withChildren && text.length > LISTING_LENGTH_MAX) return {};
-    // Quotes inside keys and values are escaped, so this matches only the field.
-    if (!withChildren && text.includes('"dir":true')) return { node: { key: path, dir: true } };
+    // Quotes inside keys and values are escaped, so this matches only the field. A directory's own
+    // fields come before it.
+    const children = withChildren ? -1 : text.indexOf(',"nodes":[');
+    if (children >= 0) return JSON.parse(`${text.slice(0, children)}}}`);
   }
   return JSON.parse(text);
 }
@@ -44,6 +50,20 @@ export const children = async prefix => (await lookUp(prefix, true)).node?.nodes
 export const keyTtl = async key =>
   (key.endsWith('/') ? undefined : (await lookUp(key, false)).node?.ttl);
 
+/**
+ * Finds the readable directory above a key that expires first, and takes the key with it.
+ * @param {Bytes} key
+ */
+export async function expiringDirectory(key) {
+  let first;
+  for (const { index } of [...key.matchAll(/\//g)].slice(1, DIRECTORIES_MAX + 1)) {
+    const prefix = key.slice(0, index + 1);
+    const ttl = canRead(prefixRange(prefix)) ? (await lookUp(prefix, false)).node?.ttl : undefined;
+    if (ttl !== undefined && ttl < (first?.ttl ?? Infinity)) first = { prefix, ttl };
+  }
+  return first;
+}
+
 /** @param {string} role @returns {Promise<{read?: string[], write?: string[]} | undefined>} */
 export async function rolePatterns(role) {
   // v2 cannot name such a role.
@@ -54,7 +74,7 @@ export async function rolePatterns(role) {
 
 /** Returns the v2 key that creating `key` would turn into a directory. @param {Bytes} key */
 export async function shadowedBy(key) {
-  if (key.endsWith('/')) return undefined;
+  if (key.endsWith('/') || !canRead(keyRange(key))) return undefined;
   const { errorCode, cause } = await lookUp(key, false);
   return errorCode === 104 ? cause : undefined;
 }
@@ -70,6 +90,6 @@ export async function removeDirectory(prefix) {
     response = await plainRequest(`${path}?recursive=true`, { method: 'DELETE' });
   }
   if (!response.ok && response.status !== 404) {
-    throw new Error(`The empty directory remains: ${(await response.json()).message}.`);
+    throw new Error(`${(await response.json()).message}.`);
   }
 }

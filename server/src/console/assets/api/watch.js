@@ -12,6 +12,7 @@ import { decodeKv, read } from './kv.js';
  * @property {(changes: Change[]) => void} onChanges May repeat part of an interrupted revision.
  * @property {(error?: unknown) => void} onState Called without an error when connected.
  * @property {(revision: bigint) => void} [onGap] Events before this revision were compacted.
+ * @property {(revision: bigint) => void} [onStart] The first revision that is replayed.
  * @property {bigint} [backlog] Past revisions to replay. Without it, every connection starts at
  *   the current revision, and the listener must reload.
  */
@@ -34,6 +35,7 @@ export async function follow(prefix, listener, signal) {
       firstLive = revision + 1n;
       const start = firstLive - (listener.backlog ?? 0n);
       next = ranges.map(() => (start > 0n ? start : 1n));
+      listener.onStart?.(next[0]);
     }
     const watches = ranges.map((range, at) =>
       ({ ...encodeRange(range), watch_id: at + 1, start_revision: next[at], fragment: true }));
@@ -43,6 +45,7 @@ export async function follow(prefix, listener, signal) {
       if (response.compact_revision) {
         next[at] = BigInt(response.compact_revision);
         if (next[at] > firstLive) listener.onGap?.(next[at]);
+        else listener.onStart?.(next[at]);
         return;
       } else if (response.created) {
         listener.onState();

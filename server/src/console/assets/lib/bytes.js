@@ -77,8 +77,14 @@ export function label(bytes, max = 160, keep = '') {
   return `${escapeBytes(head, keep)}…${escapeBytes(tail, keep)}`;
 }
 
+/** @param {string} text */
+const showFinalSpace = text => text.replace(/ $/, '\\x20');
+
 /** Like `label`, but also shows a final space. @param {Bytes} key */
-export const keyLabel = key => label(key).replace(/ $/, '\\x20');
+export const keyLabel = key => showFinalSpace(label(key));
+
+/** Like `keyLabel`, but omits nothing. @param {Bytes} key */
+export const fullLabel = key => showFinalSpace(escapeBytes(key));
 
 /** @param {Bytes} bytes */
 export const percentEncode = bytes => bytes.replace(/[^\w/.~-]/g, byte => `%${hex(byte)}`);

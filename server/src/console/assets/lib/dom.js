@@ -2,7 +2,10 @@
 
 /** @typedef {Node | string | false | null | undefined} Child */
 
-/** @param {Element} parent @param {Child[]} children */
+/**
+ * Replaces the children. To refresh something that is on the page, use `patch` instead.
+ * @param {Element} parent @param {Child[]} children
+ */
 export function fill(parent, ...children) {
   parent.replaceChildren(...children.flatMap(child => child || []));
 }
@@ -18,29 +21,6 @@ export function h(tag, properties = {}, ...children) {
   Object.assign(element, typeof properties === 'string' ? { className: properties } : properties);
   fill(element, ...children);
   return element;
-}
-
-/**
- * Sets the children without moving those that stay, which preserves focus and text selection.
- * @param {Element} parent @param {Element[]} children
- */
-export function arrange(parent, children) {
-  const wanted = new Set(children);
-  for (const child of [...parent.children]) if (!wanted.has(child)) child.remove();
-  let next = parent.firstElementChild;
-  for (const child of children) {
-    if (child === next) next = child.nextElementSibling;
-    else parent.insertBefore(child, next);
-  }
-}
-
-/**
- * Like `arrange`, but also keeps an old child, with its handlers, that looks like the new one.
- * @param {Element} parent @param {(Element | false | null | undefined)[]} children
- */
-export function patch(parent, ...children) {
-  arrange(parent, children.flatMap(child => child || []).map((child, at) =>
-    (child.isEqualNode(parent.children.item(at)) ? parent.children[at] : child)));
 }
 
 /** @param {string} text @param {() => unknown} onclick */

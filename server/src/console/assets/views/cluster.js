@@ -1,10 +1,13 @@
 // The Cluster view: whether the cluster is healthy, its members, the findings and the charts.
 
-import { badge, emptyState, h, patch } from '../lib/dom.js';
+import { badge, emptyState, h } from '../lib/dom.js';
 import { duration, number, plural, size } from '../lib/format.js';
+import { keyed, patch, retained } from '../lib/patch.js';
 import { trafficCharts } from './chart.js';
 import { eventsCard } from './events.js';
-import { TONES, findingItem, memberState, noteItem, problems, verdict } from './findings.js';
+import {
+  TONES, findingItem, memberState, noteItem, otherConsoles, problems, verdict,
+} from './findings.js';
 import { table } from './panel.js';
 
 /** @import { Monitor, Snapshot } from '../api/cluster.js' */
@@ -23,28 +26,29 @@ const COLUMNS = [
  */
 export function clusterView(monitor, signal) {
   const element = h('div', 'stack cluster');
-  const [heading, rows, list] = [h('header'), h('tbody'), h('ul', 'findings')];
-  const members = h('section', { className: 'card', ariaLabel: 'Members' },
-    heading, h('div', 'scroll', table(COLUMNS, rows)));
-  const findings = h('section', { className: 'card', ariaLabel: 'Findings' }, list);
-  const opened = new Map();
-  const events = eventsCard(signal);
+  const events = retained(eventsCard(signal));
 
   function render() {
-    const { snapshot } = monitor;
+    const { snapshot, isReachable } = monitor;
     if (!snapshot) return patch(element, emptyState('Connecting…', 'Waiting for the member.'));
     const { text, tone, title = text, cause } = verdict(monitor);
     const serving = snapshot.members.find(it => it.id === snapshot.id)?.name;
-    heading.className = `verdict ${cause ? tone : 'good'}`;
-    patch(heading,
-      h('div', { role: 'status' },
-        h('h2', {}, title), h('p', {}, cause ?? `As collected by member ${serving}.`)),
-      ...summary(snapshot));
-    patch(rows, ...snapshot.members.map(member => memberRow(snapshot, member)));
-    patch(list, ...problems(snapshot).map(it => findingItem(it, opened)),
-      ...(snapshot.notes ?? []).filter(it => it.check !== 'tolerance').map(noteItem));
-    element.classList.toggle('outdated', !monitor.isReachable);
-    patch(element, members, list.hasChildNodes() && findings,
+    const heading = h('header', `verdict ${cause ? tone : 'good'}`,
+      h('div', { role: 'status' }, h('h2', {}, title),
+        h('p', {}, cause ?? `As collected by member ${serving}.`), otherConsoles(monitor)),
+      ...(isReachable ? summary(snapshot) : []));
+    const rows = snapshot.members.map(member =>
+      keyed(member.id, (isReachable ? memberRow : silentRow)(snapshot, member)));
+    const findings = [
+      ...problems(snapshot).map(findingItem),
+      ...(snapshot.notes ?? []).filter(it => it.check !== 'tolerance').map(noteItem),
+    ];
+    element.classList.toggle('outdated', !isReachable);
+    patch(element,
+      h('section', { className: 'card', ariaLabel: 'Members' },
+        heading, h('div', 'scroll', table(COLUMNS, h('tbody', {}, ...rows)))),
+      findings.length > 0 && h('section', { className: 'card', ariaLabel: 'Findings' },
+        h('ul', 'findings', ...findings)),
       snapshot.traffic && trafficCharts(snapshot.traffic), events);
   }
   monitor.addEventListener('change', render, { signal });
@@ -82,6 +86,16 @@ function backupTile(members) {
   if (continuous < Infinity) return tile('Backup', `${duration(continuous)} old`, 'Continuous');
   if (snapshot < Infinity) return tile('Backup', `${duration(snapshot)} old`, 'Snapshot');
   return tile('Backup', 'None', 'reported');
+}
+
+/**
+ * While the serving member is silent, no member's state is known.
+ * @param {Snapshot} snapshot @param {Member} member
+ */
+function silentRow(snapshot, { id, name }) {
+  const state = id === snapshot.id ? badge('Not responding', 'bad') : badge('Unknown');
+  return h('tr', {}, h('th', { scope: 'row' }, name || '–'), h('td', {}, state),
+    ...COLUMNS.slice(2, -1).map(() => h('td', {}, '–')), h('td', 'mono muted', id));
 }
 
 /** @param {Snapshot} snapshot @param {Member} member */

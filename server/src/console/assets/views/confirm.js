@@ -1,14 +1,15 @@
 // Confirmations for deleting and restoring. Each applies only to the state that it shows; after a
 // conflict it shows the new state and asks again.
 
-import { Conflict, get, put, read, remove, removePrefix } from '../api/kv.js';
+import { Conflict, KeyWriter, get, read, remove, removePrefix } from '../api/kv.js';
 import { removeDirectory, shadowedBy } from '../api/v2.js';
 import { keyLabel } from '../lib/bytes.js';
 import { fill, h, notice } from '../lib/dom.js';
-import { plural } from '../lib/format.js';
+import { message, plural } from '../lib/format.js';
 import { prefixRange } from '../lib/ranges.js';
 import { openDialog } from './dialog.js';
-import { diffBlock, valueBlock } from './value.js';
+import { diffBlock } from './differences.js';
+import { valueBlock } from './value.js';
 
 /** @import { Kv } from '../api/kv.js' */
 
@@ -18,7 +19,7 @@ export function confirmDelete(kv) {
   return openDialog({
     title: 'Delete this key?',
     body: [h('code', {}, keyLabel(kv.key)), preview],
-    action: 'Delete', isDangerous: true,
+    action: 'Delete', success: 'The key has been deleted.', isDangerous: true,
     onSubmit: () => remove(kv).catch(error => {
       if (error instanceof Conflict) {
         if (!error.current) return;
@@ -42,11 +43,17 @@ export async function confirmDeleteDirectory(prefix) {
   return openDialog({
     title: 'Delete this directory?',
     body: [h('p', {}, 'This deletes ', h('code', {}, keyLabel(prefix)), ' and its ', summary, '.')],
-    action: 'Delete', isDangerous: true,
+    action: 'Delete', success: 'The directory has been deleted.', isDangerous: true,
     async onSubmit() {
-      if (await removePrefix(prefix, revision)) return removeDirectory(prefix);
-      revision = await recount();
-      throw new Error('Another client added keys, so nothing was deleted. Check the new count.');
+      if (!await removePrefix(prefix, revision)) {
+        revision = await recount();
+        throw new Error('Another client added keys, so this attempt deleted nothing. Check the new '
+          + 'count.');
+      }
+      await removeDirectory(prefix).catch(cause => {
+        const outcome = 'The keys have been deleted, but the empty v2 directory may remain.';
+        throw new Error(`${outcome} ${message(cause)}`, { cause });
+      });
     },
   });
 }
@@ -55,7 +62,7 @@ export async function confirmDeleteDirectory(prefix) {
 export async function confirmRestore(old) {
   let current = await get(old.key);
   const hidden = current ? undefined : await shadowedBy(old.key);
-  const preview = h('div', 'stack');
+  const [preview, writer] = [h('div', 'stack'), new KeyWriter()];
   const render = () => fill(preview,
     diffBlock(current?.value ?? '', old.value),
     h('p', 'muted', current
@@ -66,8 +73,8 @@ export async function confirmRestore(old) {
   return openDialog({
     title: `Restore revision ${old.revision}?`,
     body: [h('code', {}, keyLabel(old.key)), preview],
-    action: 'Restore', isWide: true,
-    onSubmit: () => put(old.key, old.value, current, 'keep').catch(error => {
+    action: 'Restore', success: 'The value has been restored.', isWide: true,
+    onSubmit: () => writer.put(old.key, old.value, current, 'keep').catch(error => {
       if (error instanceof Conflict) {
         current = error.current;
         render();

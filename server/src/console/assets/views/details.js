@@ -2,14 +2,15 @@
 
 import { canRead, canWrite } from '../api/access.js';
 import { countKeys, get } from '../api/kv.js';
-import { badge, button, emptyState, fact, fill, h, patch } from '../lib/dom.js';
+import { badge, button, emptyState, fact, h } from '../lib/dom.js';
 import { plural } from '../lib/format.js';
+import { patch, retained } from '../lib/patch.js';
 import { keyRange, prefixRange } from '../lib/ranges.js';
 import { link } from '../lib/route.js';
 import { confirmDelete, confirmDeleteDirectory } from './confirm.js';
 import { openEditor } from './editor.js';
 import { leaseLink, panel } from './panel.js';
-import { valueBlock } from './value.js';
+import { ValueView } from './value.js';
 
 /**
  * @param {string} key @param {import('./countdown.js').Countdowns} countdowns
@@ -23,26 +24,31 @@ export function keyDetails(key, countdowns, onDeleted, signal) {
     if (kv && await confirmDelete(kv)) onDeleted();
   }, 'danger');
   edit.hidden = remove.hidden = true;
-  const ttl = h('span', { role: 'timer' }, '–');
+  const [ttl, value] = [retained(h('span', { role: 'timer' }, '–')), new ValueView()];
+  const [topDirectory] = /^\/[^/]*\//.exec(key) ?? [];
+  const withoutTtl =
+    topDirectory && !canRead(prefixRange(topDirectory)) ? 'None that you can see' : 'None';
   const history = h('a', { className: 'button', href: link('history', key) }, 'History');
   const readOnly = canRead(keyRange(key)) ? [badge('Read-only'), history] : [];
   const actions = canWrite(keyRange(key)) ? [edit, history, remove] : readOnly;
   return panel(key, actions, async body => {
-    if (kv && (await get(key, { keys_only: true }))?.revision === kv.revision) return;
+    const current = kv && await get(key, { keys_only: true });
+    if (current && current.revision === kv?.revision && current.lease === kv.lease) return;
     kv = await get(key);
     edit.hidden = remove.hidden = !kv;
     if (!kv) {
       return patch(body, emptyState('This key does not exist', 'History may have past values.'));
     }
-    fill(body,
+    await value.show(kv.value);
+    patch(body,
       h('dl', {},
         fact('Version', `${kv.version}`),
         fact('Modified at revision', `${kv.revision}`),
         fact('Created at revision', `${kv.created}`),
         fact('TTL', ttl),
         kv.lease !== 0n && fact('Lease', leaseLink(kv.lease))),
-      valueBlock(kv.value));
-    countdowns.attach(ttl, { kv }, 'None');
+      value.element);
+    countdowns.attach(ttl, { kv, isSelected: true }, withoutTtl);
   }, signal);
 }
 
@@ -59,7 +65,8 @@ export function directoryDetails(prefix, onDeleted, signal) {
   ];
   const details = panel(prefix, actions, async body => {
     const count = plural(await countKeys(prefix), 'key');
-    patch(body, emptyState(count, 'In this directory and its subdirectories.'));
+    const scope = canRead(prefixRange(prefix)) ? '' : ' Keys that you cannot read are not counted.';
+    patch(body, emptyState(count, `In this directory and its subdirectories.${scope}`));
   }, signal);
   return details;
 }

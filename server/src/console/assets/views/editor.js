@@ -1,27 +1,26 @@
 // The dialog that creates or edits a key. After a conflict it keeps the input and shows what
 // saving again would overwrite.
 
-import { Conflict, put } from '../api/kv.js';
+import { Conflict, KeyWriter } from '../api/kv.js';
 import { shadowedBy } from '../api/v2.js';
-import {
-  FORMATS, detectFormat, escapeBytes, isBinary, isLossless, unescapeBytes,
-} from '../lib/bytes.js';
+import { parseAmount } from '../lib/amount.js';
+import { FORMATS, detectFormat, isBinary, isLossless } from '../lib/bytes.js';
 import { field, fill, h, notice } from '../lib/dom.js';
 import { message } from '../lib/format.js';
 import { encryption, protobufObject } from '../lib/kubernetes.js';
 import { link } from '../lib/route.js';
-import { openDialog } from './dialog.js';
-import { diffBlock } from './value.js';
+import { ask, openDialog } from './dialog.js';
+import { diffBlock } from './differences.js';
+import { nameInput } from './name.js';
 
 /** @import { Bytes, Format } from '../lib/bytes.js' */
 
 /** @param {Bytes} initialKey @param {import('../api/kv.js').Kv} [original] Absent for a new key. */
 export async function openEditor(initialKey, original) {
   if (original && isBinary(original.value) && !await confirmBinary(original.value)) return false;
-  const name = h('input', {
-    className: 'mono', value: escapeBytes(initialKey), required: true, spellcheck: false,
-    readOnly: original !== undefined,
-  });
+  const name = nameInput(initialKey);
+  name.input.readOnly = original !== undefined;
+  const writer = new KeyWriter();
   const value = valueInput(original?.value ?? '');
   value.text.autofocus = original !== undefined;
   const expiry = expiryInput(original !== undefined);
@@ -41,10 +40,10 @@ export async function openEditor(initialKey, original) {
 
   /** @param {HTMLButtonElement} submit */
   async function onSubmit(submit) {
-    const [key, bytes] = [unescapeBytes(name.value), value.read()];
+    const [key, bytes, lifetime] = [name.read(), value.read(), expiry.read()];
     if (!expected && !await confirmShadowing(key)) return false;
     try {
-      await put(key, bytes, expected, expiry.read());
+      await writer.put(key, bytes, expected, lifetime);
       location.hash = link('keys', key);
     } catch (error) {
       if (!(error instanceof Conflict)) throw error;
@@ -66,10 +65,10 @@ export async function openEditor(initialKey, original) {
   return openDialog({
     title: original ? 'Edit key' : 'New key',
     body: [
-      field('Key', name), field('Value', value.text),
+      field('Key', name.input), !original && name.note, field('Value', value.text),
       h('div', 'fields', field('Format', value.formats), ...expiry.fields), value.errors, conflict,
     ],
-    action: original ? 'Save' : 'Create',
+    action: original ? 'Save' : 'Create', success: 'The key has been saved.',
     onSubmit, isDirty: value.isDirty, isWide: true,
   });
 }
@@ -94,12 +93,9 @@ function confirmBinary(value) {
 /** @param {Bytes} key */
 async function confirmShadowing(key) {
   const hidden = await shadowedBy(key);
-  return hidden === undefined || openDialog({
-    title: 'Hide a key from v2 clients?',
-    body: [h('p', {}, h('code', {}, hidden),
-      ' is a key. With another key below it, v2 clients will see a directory instead.')],
-    action: 'Create anyway', isDangerous: true,
-  });
+  return hidden === undefined || ask('Hide a key from v2 clients?', 'Create anyway',
+    h('p', {}, h('code', {}, hidden),
+      ' is a key. With another key below it, v2 clients will see a directory instead.'));
 }
 
 /** A text area with a format selector that never changes the bytes. @param {Bytes} initial */
@@ -136,13 +132,14 @@ function expiryInput(exists) {
     exists && h('option', { value: 'keep' }, 'Keep as it is'),
     h('option', { value: 'never' }, 'Never'),
     h('option', { value: 'ttl' }, 'After a TTL'));
-  const seconds = h('input', {
-    type: 'number', min: '1', max: '9000000000', required: true, disabled: true,
-  });
+  const seconds = h('input', { inputMode: 'numeric', required: true, disabled: true });
   mode.onchange = () => { seconds.disabled = mode.value !== 'ttl'; };
-  return {
-    fields: [field('Expiry', mode), field('TTL in seconds', seconds)],
-    read: () =>
-      (mode.value === 'keep' || mode.value === 'never' ? mode.value : seconds.valueAsNumber),
-  };
+  /** @returns {import('../api/kv.js').Expiry} */
+  function read() {
+    if (mode.value === 'keep' || mode.value === 'never') return mode.value;
+    const ttl = parseAmount('The TTL', seconds.value, 'count');
+    if (!ttl) throw new Error('The TTL must be at least 1 second.');
+    return ttl;
+  }
+  return { fields: [field('Expiry', mode), field('TTL in seconds', seconds)], read };
 }

@@ -1,8 +1,9 @@
 // The timeline of all members' events, newest first.
 
 import { readEvents } from '../api/cluster.js';
-import { badge, h, notice, patch } from '../lib/dom.js';
+import { badge, h, notice } from '../lib/dom.js';
 import { capitalize, dateTime } from '../lib/format.js';
+import { keyed, patch } from '../lib/patch.js';
 import { repeat } from '../lib/tasks.js';
 import { row, table } from './panel.js';
 
@@ -20,7 +21,8 @@ export function eventsCard(signal) {
     patch(gaps, ...all.missing.map(({ name, error }) =>
       notice('warn', `The events of ${name} are missing, because ${error}.`)));
     patch(rows, ...all.events.toReversed().map(({ timeMs, members, kind, text }) =>
-      row(dateTime(timeMs), members.join(', '), badge(capitalize(kind), TONES[kind]), text)));
+      keyed(`${timeMs} ${text}`,
+        row(dateTime(timeMs), members.join(', '), badge(capitalize(kind), TONES[kind]), text))));
   }, POLL_MS, signal);
   return h('section', { className: 'card timeline', ariaLabel: 'Events' },
     h('header', {}, h('h2', {}, 'Events')), gaps,

@@ -2,10 +2,11 @@
 
 import { follow } from '../api/watch.js';
 import { escapeBytes, keyLabel, unescapeBytes } from '../lib/bytes.js';
-import { arrange, badge, button, emptyState, h, notice, patch } from '../lib/dom.js';
+import { badge, button, emptyState, h, notice } from '../lib/dom.js';
 import { message } from '../lib/format.js';
 import { arrowNavigation } from '../lib/keyboard.js';
 import { encryption, protobufObject } from '../lib/kubernetes.js';
+import { patch, retained } from '../lib/patch.js';
 import { link } from '../lib/route.js';
 import { latestOnly, repeat } from '../lib/tasks.js';
 import { timeLookup } from './time.js';
@@ -20,17 +21,22 @@ export function eventFeed(signal) {
   /** Newest first. @type {(Change & {row?: HTMLElement})[]} */
   let events = [];
   let isPaused = false;
+  /** The first revision that the feed has looked at. @type {bigint | undefined} */
+  let start;
   const timeOf = timeLookup(signal);
   const list = h('ol', 'feed');
   const updateTabStop = arrowNavigation(list);
-  const [errors, gap, placeholder] = [h('div'), h('div'), h('div')];
+  const [errors, gap, end] = [h('div'), h('div'), h('div')];
   const state = h('span', { role: 'status' });
   const render = repeat(() => {
     if (isPaused) return;
-    arrange(list, events.map(event =>
-      (event.row ??= eventRow(event, timeOf(event.key, event.revision)))));
+    const rows = events.map(event =>
+      (event.row ??= retained(eventRow(event, timeOf(event.key, event.revision)))));
+    // The row with the focus stays, even if newer events have displaced it.
+    const focused = [...list.children].find(row => row.contains(document.activeElement));
+    patch(list, ...new Set([...rows, focused]));
     updateTabStop();
-    patch(placeholder, !events.length && emptyState('No events', 'Changes will appear here.'));
+    patch(end, start !== undefined && extent(start, events.length, unescapeBytes(filter.value)));
   }, 1000, signal);
   const pause = button('Pause', () => setPaused(!isPaused));
   const filter = h('input', {
@@ -60,11 +66,16 @@ export function eventFeed(signal) {
   const watchSignal = latestOnly(signal);
   function restart() {
     events = [];
+    start = undefined;
     patch(gap);
     setPaused(false);
     follow(unescapeBytes(filter.value), {
       backlog: 50n,
       onChanges,
+      onStart(revision) {
+        start = revision;
+        render();
+      },
       onState(error) {
         patch(state, error ? badge('Not live', 'warn') : badge('Live', 'good'));
         patch(errors, error ? notice('warn', message(error)) : null);
@@ -82,7 +93,22 @@ export function eventFeed(signal) {
   return h('section', { className: 'card', ariaLabel: 'Events' },
     h('header', {}, h('h2', {}, 'Events'), state, pause),
     h('div', 'toolbar', filter),
-    h('div', 'scroll', errors, gap, placeholder, list));
+    h('div', 'scroll', errors, gap, list, end));
+}
+
+/**
+ * Says how far back the feed reaches, and where to find older changes.
+ * @param {bigint} start @param {number} count @param {import('../lib/bytes.js').Bytes} prefix
+ */
+function extent(start, count, prefix) {
+  const isFull = count === EVENTS_MAX;
+  const since = start > 1n ? ` since revision ${start}` : '';
+  const href = link('history', prefix, prefix.endsWith('/'));
+  const older = prefix && (since || isFull)
+    && h('a', { href }, `Show the history of ${keyLabel(prefix)}`);
+  if (!count) return emptyState(`No events${since}`, 'New changes will appear here.', older);
+  const text = isFull ? `These are the newest ${EVENTS_MAX} events. ` : `All events${since}. `;
+  return h('p', 'padded muted', text, older);
 }
 
 /** @param {bigint} version A key's version after the change; 0 for a deletion. */

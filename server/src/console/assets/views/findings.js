@@ -2,6 +2,7 @@
 
 import { badge, h } from '../lib/dom.js';
 import { capitalize, plural } from '../lib/format.js';
+import { keyed } from '../lib/patch.js';
 import { link } from '../lib/route.js';
 
 /** @import { Monitor, Snapshot } from '../api/cluster.js' */
@@ -32,14 +33,14 @@ export function memberState(snapshot, { id, name, error }) {
  * @returns {{text: string, tone?: string, title?: string, cause?: string, isOutage?: boolean}}
  */
 export function verdict({ snapshot, isReachable }) {
+  const serving = snapshot?.members.find(it => it.id === snapshot.id);
   if (!isReachable) {
-    const cause = 'This member is not responding, so the page shows its last known state. '
-      + 'Reconnecting…';
+    const cause = `${serving ? `Member ${serving.name}` : 'The member'} does not respond at `
+      + `${location.host}, so this page is out of date. Reconnecting…`;
     return { text: 'Disconnected', tone: 'bad', cause, isOutage: true };
   }
   if (!snapshot) return { text: 'Connecting' };
   const { id, leader, members } = snapshot;
-  const serving = members.find(it => it.id === id);
   // A member names a dead leader until its election timeout, but the health check makes a read.
   if (!leader && serving?.leader === null) {
     const cause = `${serving.name} has no leader. Writes fail and keys may be out of date until a `
@@ -72,17 +73,22 @@ export function verdict({ snapshot, isReachable }) {
     : { text, tone: TONES[severity], title: `${title} and healthy` };
 }
 
-/**
- * A failure shows its fix at once.
- * @param {Finding} finding @param {Map<string, boolean>} opened The user's choices, across polls.
- */
-export function findingItem({ check, severity, member, message, fix, runbook = '' }, opened) {
-  const key = `${check} ${member} ${fix}`;
-  const details = h('details', { open: opened.get(key) ?? severity === 'failure' },
+/** While the serving member is silent, links to the others' consoles. @param {Monitor} monitor */
+export function otherConsoles({ snapshot, isReachable, addresses }) {
+  const links = addresses.filter(it => it.id !== snapshot?.id).flatMap(({ name, clientURLs }) =>
+    clientURLs.filter(url => /^https?:\/\//.test(url) && url !== location.origin).slice(0, 1)
+      .map(url => h('a', { href: `${url}/ui/${location.hash}` }, name)));
+  return !isReachable && links.length > 0
+    && h('p', 'names', 'Open the console of another member:', ...links);
+}
+
+/** A failure shows its fix at once. @param {Finding} finding */
+export function findingItem({ check, severity, member, message, fix, runbook = '' }) {
+  const details = h('details', { open: severity === 'failure' },
     h('summary', {}, h('strong', {}, `${check}: `), message), h('p', 'muted', `Fix: ${fix}.`));
-  details.ontoggle = () => opened.set(key, details.open);
-  return h('li', {}, badge(capitalize(severity), TONES[severity]), details,
-    h('a', { href: link('manual', runbook.replace('docs/', '')) }, 'Runbook'));
+  return keyed(`${check} ${member} ${severity} ${runbook}`,
+    h('li', {}, badge(capitalize(severity), TONES[severity]), details,
+      h('a', { href: link('manual', runbook.replace('docs/', '')) }, 'Runbook')));
 }
 
 /** @param {{check: string, message: string}} note */

@@ -1,10 +1,11 @@
 // The page header: navigation, cluster health, the theme, the user and the cluster's ID.
 
 import { access, session } from '../api/access.js';
-import { badge, button, h, notice, patch } from '../lib/dom.js';
+import { badge, button, h, notice } from '../lib/dom.js';
 import { capitalize } from '../lib/format.js';
+import { patch } from '../lib/patch.js';
 import { VIEWS, currentRoute } from '../lib/route.js';
-import { verdict } from './findings.js';
+import { otherConsoles, verdict } from './findings.js';
 
 /** @import { Monitor } from '../api/cluster.js' */
 
@@ -28,7 +29,8 @@ export function pageHeader(monitor, signIn) {
     patch(state, h('a', { href: '#cluster' }, badge(text, tone)));
     // The Cluster view says this itself, once it has something to show.
     const isShown = isOutage && !(currentRoute().view === 'cluster' && monitor.snapshot);
-    patch(banner, isShown && notice('bad', h('strong', {}, `${text}. `), cause));
+    patch(banner, isShown
+      && notice('bad', h('strong', {}, `${text}. `), cause, otherConsoles(monitor)));
     if (access.state === 'signed-in') {
       // Reloading discards the credentials and everything that they loaded.
       patch(account, identity(), button('Sign out', () => location.reload()));

@@ -3,17 +3,19 @@
 import { canWrite } from '../api/access.js';
 import { versionAt } from '../api/history.js';
 import { get } from '../api/kv.js';
-import { escapeBytes, unescapeBytes } from '../lib/bytes.js';
-import { button, emptyState, fill, h, notice, patch } from '../lib/dom.js';
+import { escapeBytes, keyLabel, unescapeBytes } from '../lib/bytes.js';
+import { button, emptyState, fill, h, notice } from '../lib/dom.js';
 import { message } from '../lib/format.js';
+import { patch } from '../lib/patch.js';
 import { keyRange } from '../lib/ranges.js';
 import { currentRoute, link } from '../lib/route.js';
 import { latestOnly, repeat } from '../lib/tasks.js';
 import { directoryHistory } from './changes.js';
 import { confirmRestore } from './confirm.js';
+import { diffBlock } from './differences.js';
 import { changeBadge, eventFeed } from './feed.js';
 import { timeLookup } from './time.js';
-import { diffBlock, valueBlock } from './value.js';
+import { valueBlock } from './value.js';
 
 /** @import { Version } from '../api/history.js' */
 
@@ -117,9 +119,17 @@ function versionPage(key, from, goTo, signal) {
       list.append(versionCard(version, older, !from && !count));
       version = older ?? await findOlder();
     }
-    if (version === 'compacted') fill(end, 'Earlier history has been compacted.');
-    else fill(end, list.children.length ? 'No earlier versions.' : 'This key has no history.');
+    if (version === 'compacted') finish('Earlier history has been compacted.');
+    else finish(list.children.length ? 'No earlier versions.' : 'No key has had this name.');
   }
-  load().catch(error => fill(end, failure(error)));
+
+  /** A name without versions is often a directory without its slash. @param {string | Node} text */
+  function finish(text) {
+    const mayBeDirectory = !list.children.length && !key.endsWith('/');
+    const href = link('history', `${key}/`, true);
+    fill(end, text, mayBeDirectory
+      && h('p', {}, h('a', { href }, `Show the history of the directory ${keyLabel(`${key}/`)}`)));
+  }
+  load().catch(error => finish(failure(error)));
   return [top, list, end];
 }

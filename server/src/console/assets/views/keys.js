@@ -2,8 +2,10 @@
 
 import { access } from '../api/access.js';
 import { follow } from '../api/watch.js';
-import { unescapeBytes } from '../lib/bytes.js';
-import { badge, button, emptyState, fill, h, patch } from '../lib/dom.js';
+import { keyLabel, unescapeBytes } from '../lib/bytes.js';
+import { badge, button, emptyState, fill, h } from '../lib/dom.js';
+import { patch } from '../lib/patch.js';
+import { link } from '../lib/route.js';
 import { latestOnly } from '../lib/tasks.js';
 import { Countdowns } from './countdown.js';
 import { directoryDetails, keyDetails } from './details.js';
@@ -18,6 +20,8 @@ export function keysView(signal) {
   const panelSignal = latestOnly(signal);
   const state = h('span', { role: 'status' });
   let selected = '';
+  /** The directory that was deleted, until something else is selected. */
+  let deleted = '';
   let refreshPanel = () => {};
 
   follow('', {
@@ -33,10 +37,12 @@ export function keysView(signal) {
     },
   }, signal);
 
-  const create = () => openEditor(selected.slice(0, selected.lastIndexOf('/') + 1) || '/');
+  const create = () => openEditor(selected.slice(0, selected.lastIndexOf('/') + 1));
   // The button that had the focus disappears with its key or directory.
   const onKeyDeleted = () => tree.focus();
-  const onDirectoryDeleted = () => {
+  /** @param {string} prefix */
+  const onDirectoryDeleted = prefix => {
+    deleted = prefix;
     location.hash = '#keys';
     tree.focus();
     tree.reload();
@@ -52,17 +58,23 @@ export function keysView(signal) {
       selected = target.key;
       tree.select(target);
       const shown = panelSignal();
-      if (!selected) {
-        const hint = 'Select a key to see its value. Press / to search.';
-        return fill(panel, emptyState('No key selected', hint));
-      }
+      if (!selected) return fill(panel, placeholder(deleted));
+      deleted = '';
       const details = target.isDirectory
-        ? directoryDetails(selected, onDirectoryDeleted, shown)
+        ? directoryDetails(selected, () => onDirectoryDeleted(target.key), shown)
         : keyDetails(selected, countdowns, onKeyDeleted, shown);
       refreshPanel = details.refresh;
       fill(panel, ...details.children);
     },
   };
+}
+
+/** @param {string} deleted The directory that has just been deleted, if any. */
+function placeholder(deleted) {
+  const hint = 'Select a key to see its value. Press / to search.';
+  if (!deleted) return emptyState('No key selected', hint);
+  return emptyState(`Deleted ${keyLabel(deleted)}`, 'Its history can bring the keys back.',
+    h('a', { href: link('history', deleted, true) }, 'Undo the deletion'));
 }
 
 /** @param {Tree} tree */

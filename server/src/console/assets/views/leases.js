@@ -4,8 +4,9 @@ import { canRead } from '../api/access.js';
 import { hasReason } from '../api/gateway.js';
 import { leaseIds, leaseState, scanKeys } from '../api/leases.js';
 import { keyLabel } from '../lib/bytes.js';
-import { badge, emptyState, fact, fill, h, notice, patch } from '../lib/dom.js';
+import { badge, emptyState, fact, h, notice } from '../lib/dom.js';
 import { duration, number } from '../lib/format.js';
+import { keyed, patch, retained } from '../lib/patch.js';
 import { prefixRange } from '../lib/ranges.js';
 import { Countdowns } from './countdown.js';
 import { listView } from './list.js';
@@ -55,14 +56,12 @@ export function leasesView(signal) {
     /** @type {Bytes[]} */
     let keys = [];
     let isPartial = false;
-    const [granted, count, note, rows] = [h('span'), h('span'), h('div'), h('tbody')];
-    const remaining = h('span', { role: 'timer' }, '–');
+    const rows = h('tbody');
+    const remaining = retained(h('span', { role: 'timer' }, '–'));
     const pages = pager(PAGE_KEYS, renderKeys);
-    const list = table(['Key'], rows);
-    const facts =
-      h('dl', {}, fact('Remaining', remaining), fact('Granted TTL', granted), fact('Keys', count));
+    const list = retained(table(['Key'], rows));
     function renderKeys() {
-      patch(rows, ...pages.page(keys).map(key => row(nameLink('keys', key))));
+      patch(rows, ...pages.page(keys).map(key => keyed(key, row(nameLink('keys', key)))));
       list.hidden = !keys.length;
     }
 
@@ -77,11 +76,11 @@ export function leasesView(signal) {
       }
       if (limit) keys = scanned.get(id) ?? [];
       else if (state && withKeys) keys = state.keys;
-      granted.textContent = state ? duration(state.granted) : '–';
-      count.textContent = `${limit ? 'At least ' : ''}${number(keys.length)}`;
-      patch(note, limit ? notice('info', limit) : null);
       renderKeys();
-      if (!facts.isConnected) fill(body, facts, note, list, pages.element);
+      const facts = h('dl', {},
+        fact('Remaining', remaining), fact('Granted TTL', state ? duration(state.granted) : '–'),
+        fact('Keys', `${limit ? 'At least ' : ''}${number(keys.length)}`));
+      patch(body, facts, limit && notice('info', limit), list, pages.element);
       countdowns.attach(remaining, { kv: { key: '', lease: id, revision: 0n } });
     }, shown);
     refreshPanel = details.refresh;

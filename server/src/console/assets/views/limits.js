@@ -1,122 +1,167 @@
 // The rules of `quoratectl limit` beside their use, and the dialogs that edit them.
 
 import { access } from '../api/access.js';
-import { removeLimit, setLimit } from '../api/usage.js';
+import { readLimits, removeLimit, setLimit } from '../api/usage.js';
+import { exactSize, parseAmount } from '../lib/amount.js';
 import { toText, unescapeBytes } from '../lib/bytes.js';
 import { badge, button, field, h } from '../lib/dom.js';
 import { number, size } from '../lib/format.js';
-import { openDialog } from './dialog.js';
+import { keyed } from '../lib/patch.js';
+import { ask, openDialog } from './dialog.js';
+import { nameInput } from './name.js';
 import { row, table } from './panel.js';
 
-/** @import { Limit, LimitField, LimitUse, Subject } from '../api/types.js' */
+/** @import { Limit, LimitField, LimitUse, MemberLoad, Subject } from '../api/types.js' */
+/** @import { Bytes } from '../lib/bytes.js' */
+/** @typedef {{title: string, name: LimitField, use: LimitUse, kind: 'count' | 'size'}} Column */
+/** @typedef {Map<Column, number | null>} Changes `null` lifts a limit. */
 
-/** @type {[string, LimitField, LimitUse, (value: number) => string][]} */
+/** @type {Column[]} */
 const COLUMNS = [
-  ['Size', 'bytes', 'usedBytes', size], ['Keys', 'keys', 'usedKeys', number],
-  ['Calls/s', 'callsPerSecond', 'usedCallsPerSecond', number],
-  ['Bytes/s', 'bytesPerSecond', 'usedBytesPerSecond', size],
+  { title: 'Size', name: 'bytes', use: 'usedBytes', kind: 'size' },
+  { title: 'Keys', name: 'keys', use: 'usedKeys', kind: 'count' },
+  { title: 'Calls/s', name: 'callsPerSecond', use: 'usedCallsPerSecond', kind: 'count' },
+  { title: 'Bytes/s', name: 'bytesPerSecond', use: 'usedBytesPerSecond', kind: 'size' },
 ];
-const UNITS = ['', 'KiB', 'MiB', 'GiB', 'TiB'];
+
+/**
+ * @param {MemberLoad[]} members @param {() => unknown} onChange
+ * @param {() => Bytes} prefix What a new rule starts with.
+ */
+export function limitTable(members, onChange, prefix = () => '') {
+  const rules = mergeLimits(members.flatMap(it => it.report?.limits ?? []));
+  if (!rules.length && !access.isRoot) return undefined;
+  const columns = COLUMNS.filter(({ name }) => rules.some(rule => rule[name] !== null));
+  const titles = ['Rule', ...columns.map(it => it.title), 'Waiting', 'Refused', ''];
+  /** @param {string} text @param {() => Promise<boolean>} dialog */
+  const action = (text, dialog) => button(text, async () => await dialog() && onChange());
+  const rows = rules.map(rule => {
+    // Events and metrics name a rule by its number.
+    const element = row(
+      h('span', 'mono', ruleName(rule), h('span', 'muted', `  rule ${rule.id}`)),
+      ...columns.map(column => cell(rule, column)), number(rule.waiting), number(rule.refused),
+      access.isRoot && h('div', 'actions',
+        action('Edit', () => editLimit(rule, '')), action('Remove', () => confirmRemove(rule))));
+    // A narrow screen shows each title beside its value.
+    for (const [at, it] of [...element.cells].entries()) {
+      if (at) keyed(titles[at], it);
+      if (it.textContent === '–') it.className = 'unset';
+    }
+    return keyed(ruleName(rule), element);
+  });
+  return h('section', { className: 'card usage limits', ariaLabel: 'Limits' },
+    h('header', {}, h('h2', {}, 'Limits'),
+      access.isRoot && action('New limit', () => editLimit(undefined, prefix()))),
+    rows.length > 0 && h('div', 'scroll', table(titles, h('tbody', {}, ...rows))));
+}
+
+/** A rate counts per member, so its use is the highest. @param {Limit[]} all */
+const mergeLimits = all => [...Map.groupBy(all, ruleName).values()].map(parts => ({
+  ...parts[0],
+  usedCallsPerSecond: Math.max(...parts.map(it => it.usedCallsPerSecond ?? 0)),
+  usedBytesPerSecond: Math.max(...parts.map(it => it.usedBytesPerSecond ?? 0)),
+  waiting: parts.reduce((sum, it) => sum + it.waiting, 0),
+  refused: parts.reduce((sum, it) => sum + it.refused, 0),
+}));
 
 /** @param {Limit} rule */
 const ruleName = ({ prefix, user }) => (user ? `user ${user}` : `prefix ${prefix}`);
 
-/** @param {string} kind @param {string} name Escaped. @returns {Subject} */
-const subjectOf = (kind, name) => (kind === 'user'
-  ? { user: toText(unescapeBytes(name)) } : { prefix: btoa(unescapeBytes(name)) });
+/** @param {boolean} isUser @param {Bytes} name @returns {Subject} */
+const toSubject = (isUser, name) => (isUser ? { user: toText(name) } : { prefix: btoa(name) });
 
-/**
- * @param {Limit[]} rules @param {() => unknown} onChange
- * @param {string} prefix What a new rule starts with, escaped.
- */
-export function limitTable(rules, onChange, prefix = '') {
-  if (!rules.length && !access.isRoot) return undefined;
-  /** @param {string} text @param {() => Promise<boolean>} dialog */
-  const action = (text, dialog) => button(text, async () => await dialog() && onChange());
-  const rows = rules.map(rule => {
-    const element = row(
-      h('span', 'mono', ruleName(rule)), ...COLUMNS.map(column => cell(rule, column)),
-      number(rule.waiting), number(rule.refused),
-      access.isRoot && h('div', 'actions',
-        action('Edit', () => editLimit(rule, prefix)),
-        action('Remove', () => confirmRemove(rule))));
-    // `patch` keeps a row that looks the same, and its handlers must not have older limits.
-    element.dataset.limits = COLUMNS.map(([, name]) => rule[name]).join();
-    return element;
-  });
-  const columns = ['Rule', ...COLUMNS.map(([name]) => name), 'Waiting', 'Refused', ''];
-  return h('section', { className: 'card usage', ariaLabel: 'Limits' },
-    h('header', {}, h('h2', {}, 'Limits'),
-      access.isRoot && action('New limit', () => editLimit(undefined, prefix))),
-    rows.length > 0 && h('div', 'scroll', table(columns, h('tbody', {}, ...rows))));
-}
+/** @param {Limit} rule */
+const subjectOf = ({ prefix = '', user }) => toSubject(!!user, unescapeBytes(user ?? prefix));
 
-/** @param {Limit} rule @param {typeof COLUMNS[number]} column */
-function cell(rule, [, name, use, format]) {
-  const [limit, used] = [rule[name], rule[use]];
+/** @param {Limit} rule @param {Column} column */
+function cell(rule, { name, use, kind }) {
+  const [limit, used, format] = [rule[name], rule[use], kind === 'size' ? size : number];
   if (limit === null) return '–';
   const text = `${used === null ? '?' : format(used)} / ${format(limit)}`;
   return (used ?? 0) >= 0.9 * limit ? badge(text, 'warn') : text;
 }
 
-/** @param {Limit | undefined} rule @param {string} prefix */
+/** @param {number | null} value @param {Column} column */
+function exact(value, { kind }) {
+  if (value === null) return '';
+  return kind === 'size' ? exactSize(value) : `${value}`;
+}
+
+/** @param {Limit | undefined} rule @param {Bytes} prefix */
 function editLimit(rule, prefix) {
   const kind = h('select', {},
     h('option', { value: 'prefix' }, 'Prefix'), h('option', { value: 'user' }, 'User'));
   kind.value = rule?.user ? 'user' : 'prefix';
-  const name = h('input', {
-    className: 'mono', required: true, value: rule?.prefix ?? rule?.user ?? prefix,
-  });
-  const inputs = COLUMNS.map(([, limit, , format]) => h('input', {
-    defaultValue: toAmount(rule?.[limit] ?? null, format === size),
-    placeholder: format === size ? 'No limit, or as 64 MiB' : 'No limit',
+  const name = nameInput(prefix);
+  const inputs = COLUMNS.map(column => h('input', {
+    defaultValue: exact(rule?.[column.name] ?? null, column),
+    placeholder: column.kind === 'size' ? 'No limit, or as 64 MiB' : 'No limit',
   }));
-  const fields = inputs.map((input, at) => field(COLUMNS[at][0], input));
+  const fields = inputs.map((input, at) => field(COLUMNS[at].title, input));
+  const suggestion = name.input.value;
   kind.onchange = () => {
+    if (kind.value === 'user' && name.input.value === suggestion) name.input.value = '';
     for (const quota of inputs.slice(0, 2)) quota.disabled = kind.value === 'user';
   };
   kind.dispatchEvent(new Event('change'));
   const edited = () => inputs.filter(it => !it.disabled && it.value !== it.defaultValue);
+
+  async function onSubmit() {
+    const subject = rule ? subjectOf(rule) : toSubject(kind.value === 'user', name.read());
+    /** @type {Changes} */
+    const changes = new Map(edited().map(input => {
+      const column = COLUMNS[inputs.indexOf(input)];
+      const isLifted = ['', 'none'].includes(input.value.trim());
+      return [column, isLifted ? null : parseAmount(column.title, input.value, column.kind)];
+    }));
+    if (!rule && !await confirmNew(subject, changes)) return false;
+    const limits = [...changes].map(([column, value]) => [column.name, value]);
+    await setLimit(subject, Object.fromEntries(limits));
+  }
+
   return openDialog({
     title: rule ? 'Edit limit' : 'New limit',
     body: [
       rule ? h('code', {}, ruleName(rule))
-        : h('div', 'fields', field('Applies to', kind), field('Name', name)),
+        : h('div', 'fields', field('Applies to', kind), field('Name', name.input)),
+      !rule && name.note,
       h('div', 'fields', ...fields.slice(2)), h('div', 'fields', ...fields.slice(0, 2)),
       h('p', 'muted', 'Rates count per member, and delay requests. Writes beyond the size or the '
         + 'keys of a prefix are refused.'),
     ],
-    action: 'Save',
-    isDirty: () => edited().length > 0,
-    onSubmit: () => setLimit(subjectOf(kind.value, name.value), Object.fromEntries(
-      edited().map(input => [COLUMNS[inputs.indexOf(input)][1], parseAmount(input)]))),
+    action: 'Save', success: 'The limit has been saved.',
+    isDirty: () => edited().length > 0, onSubmit,
   });
 }
 
-/** Uses a unit only if that is exact. @param {number | null} value @param {boolean} isSize */
-function toAmount(value, isSize) {
-  if (!value || !isSize) return `${value ?? ''}`;
-  const power = UNITS.findLastIndex((_, at) => value % 1024 ** at === 0);
-  return `${value / 1024 ** power} ${UNITS[power]}`.trim();
-}
-
-/** @param {HTMLInputElement} input */
-function parseAmount({ value, ariaLabel }) {
-  if (!value.trim()) return null;
-  const [, digits, unit] = /^\s*([\d.]+)\s*(\w*)\s*$/.exec(value) ?? [];
-  const power = UNITS.findIndex(it => it.toLowerCase() === unit?.toLowerCase());
-  const amount = Math.floor(Number(digits) * 1024 ** power);
-  if (power >= 0 && Number.isSafeInteger(amount)) return amount;
-  throw new Error(`${ariaLabel} must be a number. A size may end in KiB, MiB, GiB or TiB.`);
+/**
+ * Asks if a new rule would change an existing one, or has a prefix that was meant as a pattern.
+ * @param {Subject} subject @param {Changes} changes
+ */
+async function confirmNew(subject, changes) {
+  const id = JSON.stringify(subject);
+  const existing = (await readLimits()).find(it => JSON.stringify(subjectOf(it)) === id);
+  if (!existing) {
+    return !('prefix' in subject && atob(subject.prefix).includes('*'))
+      || ask('Use * as an ordinary character?', 'Save anyway',
+        h('p', {}, 'A prefix is not a pattern. To limit the keys below /app/, enter /app/.'));
+  }
+  const rows = COLUMNS.filter(it => existing[it.name] !== null || changes.has(it)).map(column => {
+    const [now, changed] = [existing[column.name], changes.get(column)];
+    const values = [now, changed === undefined ? now : changed];
+    return row(column.title, ...values.map(value => exact(value, column) || 'No limit'));
+  });
+  return ask('Change the existing limit?', 'Change it',
+    h('p', {}, h('code', {}, ruleName(existing)), ' already has a limit.'),
+    table(['', 'Now', 'Afterwards'], h('tbody', {}, ...rows)));
 }
 
 /** @param {Limit} rule */
 function confirmRemove(rule) {
-  const subject = subjectOf(rule.user ? 'user' : 'prefix', rule.user ?? rule.prefix ?? '');
   return openDialog({
     title: 'Remove this limit?',
     body: [h('code', {}, ruleName(rule))],
-    action: 'Remove', isDangerous: true,
-    onSubmit: () => removeLimit(subject),
+    action: 'Remove', success: 'The limit has been removed.', isDangerous: true,
+    onSubmit: () => removeLimit(subjectOf(rule)),
   });
 }

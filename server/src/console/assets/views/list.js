@@ -1,9 +1,10 @@
 // The layout of Leases, Locks, Users and Roles: a filtered, paged list beside the selected item.
 
 import { keyLabel, unescapeBytes } from '../lib/bytes.js';
-import { arrange, badge, button, emptyState, fill, h, notice, patch } from '../lib/dom.js';
+import { badge, button, emptyState, fill, h, notice } from '../lib/dom.js';
 import { message, number } from '../lib/format.js';
 import { arrowNavigation } from '../lib/keyboard.js';
+import { keyed, patch } from '../lib/patch.js';
 import { link } from '../lib/route.js';
 import { latestOnly, repeat } from '../lib/tasks.js';
 import { pager } from './pager.js';
@@ -15,7 +16,7 @@ import { pager } from './pager.js';
  * @property {Target} target
  * @property {Bytes} name
  * @property {string} [detail] A second line.
- * @property {() => Node} [status] Called again only when the name or the detail has changed.
+ * @property {() => Node} [status]
  */
 /**
  * @typedef {object} Listing
@@ -43,8 +44,6 @@ export function listView({ title, filter, empty, hint, load, details }, signal) 
   const view = title.toLowerCase();
   /** @type {Item[] | undefined} */
   let items;
-  /** @type {Map<string, HTMLElement>} */
-  let rows = new Map();
   let [selected, dueAt] = ['', 0];
   const [list, errors, notes, placeholder] = [h('ol', 'items'), h('div'), h('div'), h('div')];
   const scroller = h('div', 'scroll', errors, notes, placeholder, list);
@@ -61,17 +60,14 @@ export function listView({ title, filter, empty, hint, load, details }, signal) 
   });
 
   function render() {
-    rows = new Map(pages.page(items ?? []).map(({ target, name, detail, status }) => {
+    patch(list, ...pages.page(items ?? []).map(({ target, name, detail, status }) => {
       const href = link(view, target.key, target.isDirectory);
-      const id = `${href} ${detail}`;
-      const row = rows.get(id) ?? h('li', {}, h('a', { href },
-        h('span', 'name', keyLabel(name)), status?.(), detail && h('span', 'name muted', detail)));
-      row.ariaCurrent = href === selected ? 'true' : null;
-      return [id, row];
+      const anchor = h('a', { href },
+        h('span', 'name', keyLabel(name)), status?.(), detail && h('span', 'name muted', detail));
+      return keyed(href, h('li', { ariaCurrent: href === selected ? 'true' : null }, anchor));
     }));
-    arrange(list, [...rows.values()]);
     updateTabStop();
-    count.textContent = items ? number(items.length) : '';
+    patch(count, items && number(items.length));
     const state = input.value
       ? emptyState('No matches', 'Change or clear the search.') : emptyState(`No ${view}`, empty);
     patch(placeholder, items ? !items.length && state : h('p', 'padded muted', 'Loading…'));

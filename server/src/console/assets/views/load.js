@@ -1,13 +1,14 @@
 // The Load view: all members' requests by client, prefix, method and key.
 
 import { readLoad } from '../api/usage.js';
-import { h, notice, patch } from '../lib/dom.js';
+import { h, notice } from '../lib/dom.js';
 import { duration, message, number, size } from '../lib/format.js';
+import { keyed, patch } from '../lib/patch.js';
 import { repeat } from '../lib/tasks.js';
 import { limitTable } from './limits.js';
 import { row, table } from './panel.js';
 
-/** @import { Limit, LoadColumn, LoadRow, MemberLoad } from '../api/types.js' */
+/** @import { LoadColumn, LoadRow, MemberLoad } from '../api/types.js' */
 /** @typedef {LoadRow & {name: string, member?: string}} NamedRow */
 
 const ROWS_MAX = 10;
@@ -20,7 +21,8 @@ const millis = value => `${number(value)} ms`;
 
 /** @type {[string, LoadColumn, (value: number) => string][]} */
 const COLUMNS = [
-  ['Calls/s', 'calls', number], ['In/s', 'receivedBytes', size], ['Out/s', 'sentBytes', size],
+  ['Calls/s', 'calls', number], ['Denied/s', 'denied', number],
+  ['In/s', 'receivedBytes', size], ['Out/s', 'sentBytes', size],
   ['Mean', 'meanMs', millis], ['Max', 'maxMs', millis], ['Watches', 'watches', number],
   ['Events/s', 'events', number], ['Lag', 'lagRevisions', number],
   ['Stalled', 'stalledSeconds', duration], ['Leases/s', 'leases', number],
@@ -38,7 +40,7 @@ export function loadView(signal) {
   const refresh = repeat(() => readLoad(Number(period.value)).then(({ members }) => {
     patch(errors, ...members.map(memberNotice));
     const loads = members.flatMap(({ name, report }) => (report ? [{ name, ...report }] : []));
-    patch(limits, limitTable(mergeLimits(loads.flatMap(it => it.limits)), refresh));
+    patch(limits, limitTable(members, refresh));
     /** @param {'clients' | 'prefixes' | 'requests' | 'methods'} list */
     const merged = list => mergeRows(loads.flatMap(load =>
       load[list].map(it => ({ ...it, name: rowName(it), member: load.name }))));
@@ -59,15 +61,6 @@ function memberNotice({ id, name, error, report }) {
   return refusals.length > 0 && notice('warn', `Refused on ${name}: ${refusals.join(', ')}.`);
 }
 
-/** A rate counts per member, so its use is the highest. @param {Limit[]} all */
-const mergeLimits = all => [...Map.groupBy(all, it => it.id).values()].map(parts => ({
-  ...parts[0],
-  usedCallsPerSecond: Math.max(...parts.map(it => it.usedCallsPerSecond ?? 0)),
-  usedBytesPerSecond: Math.max(...parts.map(it => it.usedBytesPerSecond ?? 0)),
-  waiting: parts.reduce((sum, it) => sum + it.waiting, 0),
-  refused: parts.reduce((sum, it) => sum + it.refused, 0),
-}));
-
 /** Adds up the rows that have the same name. @param {NamedRow[]} all */
 function mergeRows(all) {
   const rows = [...Map.groupBy(all, it => it.name).values()].map(parts => {
@@ -87,8 +80,8 @@ function mergeRows(all) {
 /** Leaves out the columns that are empty. @param {string} title @param {NamedRow[]} rows */
 function rowTable(title, rows) {
   const columns = COLUMNS.filter(([, field]) => rows.some(it => it[field]));
-  const body = rows.map(it => row(h('span', 'mono', it.name), it.member,
-    ...columns.map(([, field, format]) => (it[field] ? format(it[field]) : '–'))));
+  const body = rows.map(it => keyed(it.name, row(h('span', 'mono', it.name), it.member,
+    ...columns.map(([, field, format]) => (it[field] ? format(it[field]) : '–')))));
   const names = ['Name', rows[0]?.member ? 'Members' : '', ...columns.map(([name]) => name)];
   return h('section', { className: 'card usage', ariaLabel: title },
     h('header', {}, h('h2', {}, title)), h('div', 'scroll', table(names, h('tbody', {}, ...body))));

@@ -1,10 +1,11 @@
 // The Locks view: the holder and the waiters of each lock and election.
 
 import { get } from '../api/kv.js';
-import { contenders, findQueues, queueOf, scanKeys } from '../api/leases.js';
+import { contenders, findQueues, scanContenders } from '../api/leases.js';
 import { keyLabel, label } from '../lib/bytes.js';
-import { arrange, badge, emptyState, fill, h, patch } from '../lib/dom.js';
+import { badge, emptyState, h } from '../lib/dom.js';
 import { number, plural } from '../lib/format.js';
+import { keyed, patch } from '../lib/patch.js';
 import { link } from '../lib/route.js';
 import { Countdowns } from './countdown.js';
 import { listView } from './list.js';
@@ -27,7 +28,7 @@ export function locksView(signal) {
     empty: 'Locks and elections appear here while a client holds them.',
     hint: 'Select a lock or an election to see its holder and waiters.',
     async load(filter, loading) {
-      const scan = await scanKeys(filter, queueOf, loading);
+      const scan = await scanContenders(filter, loading);
       const items = (await findQueues(scan.kvs)).map(queue => ({
         target: { key: queue.prefix, isDirectory: queue.isV2 },
         name: nameOf(queue),
@@ -43,41 +44,36 @@ export function locksView(signal) {
 
 /** @param {Queue} queue @param {Countdowns} countdowns @param {AbortSignal} signal */
 function queueDetails(queue, countdowns, signal) {
-  /** Each contender's row, by key and revision. @type {Map<string, HTMLElement>} */
-  let rows = new Map();
-  const [tbody, more] = [h('tbody'), h('p', 'muted')];
+  /** Each contender's value, by revision and key. @type {Map<string, string>} */
+  let values = new Map();
+  /** @param {Kv} kv */
+  const idOf = kv => `${kv.revision} ${kv.key}`;
   const columns = ['Turn', queue.isV2 ? 'Key' : 'Lease', 'Value', 'Fencing token', 'TTL'];
-  const list = table(columns, tbody);
 
-  /** @param {Kv} kv @param {string} value */
-  function contenderRow({ key, lease, created }, value) {
+  /** @param {Kv} kv @param {number} turn */
+  function contenderRow(kv, turn) {
+    const { key, lease, created } = kv;
     const name = key.slice(queue.prefix.length);
-    const isLeaseKey = name === lease.toString(16);
-    return row('',
-      isLeaseKey ? leaseLink(lease)
+    return keyed(key, row(turn ? badge(`Waiter ${turn}`) : badge('Holder', 'good'),
+      name === lease.toString(16) ? leaseLink(lease)
         : h('a', { className: 'mono', href: link('keys', key) }, keyLabel(name)),
-      h('span', 'mono', value ? label(value, VALUE_BYTES) : '–'),
+      h('span', 'mono', values.get(idOf(kv)) || '–'),
       queue.isV2 ? `${BigInt(name)}` : `${created}`,
-      '–');
+      countdowns.timer(kv, 'None')));
   }
 
   return panel(nameOf(queue), [badge(queue.isV2 ? 'v2' : 'v3')], async body => {
     const { kvs, count } = await contenders(queue);
-    /** @type {typeof rows} */
+    /** @type {typeof values} */
     const current = new Map();
     for (const kv of kvs) {
       if (signal.aborted) return;
-      const id = `${kv.revision} ${kv.key}`;
-      current.set(id, rows.get(id) ?? contenderRow(kv, (await get(kv.key))?.value ?? ''));
+      const value = values.get(idOf(kv)) ?? label((await get(kv.key))?.value ?? '', VALUE_BYTES);
+      current.set(idOf(kv), value);
     }
-    rows = current;
+    values = current;
     if (!kvs.length) return patch(body, emptyState('No holder', 'No client holds this lock.'));
-    arrange(tbody, [...rows.values()]);
-    more.textContent = count > kvs.length ? `And ${number(count - kvs.length)} more waiting.` : '';
-    if (!list.isConnected) fill(body, list, more);
-    for (const [at, { cells }] of [...tbody.rows].entries()) {
-      patch(cells[0], at ? badge(`Waiter ${at}`) : badge('Holder', 'good'));
-      countdowns.attach(cells[4], { kv: kvs[at] }, 'None');
-    }
+    patch(body, table(columns, h('tbody', {}, ...kvs.map(contenderRow))),
+      count > kvs.length && h('p', 'muted', `And ${number(count - kvs.length)} more waiting.`));
   }, signal).children;
 }

@@ -2,6 +2,7 @@
 
 import { button, h } from '../lib/dom.js';
 import { number } from '../lib/format.js';
+import { patch, retained } from '../lib/patch.js';
 
 /** @param {number} size @param {() => void} onTurn Called when the user picks another page. */
 export function pager(size, onTurn) {
@@ -13,7 +14,8 @@ export function pager(size, onTurn) {
   }, 'quiet');
   const [position, previous, next] =
     [h('span', 'muted'), turn('Previous', -size), turn('Next', size)];
-  const element = h('header', { className: 'pages', hidden: true }, position, previous, next);
+  const element =
+    retained(h('header', { className: 'pages', hidden: true }, position, previous, next));
   return {
     element,
     reset() { start = 0; },
@@ -21,7 +23,7 @@ export function pager(size, onTurn) {
     page(items) {
       start = Math.max(0, Math.min(start, (Math.ceil(items.length / size) - 1) * size));
       const end = Math.min(start + size, items.length);
-      position.textContent = `${number(start + 1)}–${number(end)} of ${number(items.length)}`;
+      patch(position, `${number(start + 1)}–${number(end)} of ${number(items.length)}`);
       element.hidden = items.length <= size;
       previous.disabled = start === 0;
       next.disabled = end === items.length;

@@ -1,8 +1,10 @@
 // The panel that describes the selected item, and the links and tables in it.
 
+import { hasReason } from '../api/gateway.js';
 import { keyLabel } from '../lib/bytes.js';
-import { h, notice, patch } from '../lib/dom.js';
+import { h, notice } from '../lib/dom.js';
 import { message } from '../lib/format.js';
+import { patch } from '../lib/patch.js';
 import { link } from '../lib/route.js';
 import { repeat } from '../lib/tasks.js';
 
@@ -17,7 +19,12 @@ export function panel(key, actions, load, signal) {
   const [errors, body] = [h('div'), h('div', 'stack')];
   /** @param {unknown} error */
   const report = error => patch(errors, notice('warn', message(error)));
-  const refresh = repeat(() => load(body).then(() => patch(errors), report), 5000, signal);
+  let isDenied = false;
+  const refresh = repeat(() => isDenied || load(body).then(() => patch(errors), error => {
+    // The member logs each denied request. New permissions rebuild the view.
+    isDenied = hasReason(error, /permission denied/);
+    report(error);
+  }), 5000, signal);
   const header = h('header', {}, h('h2', 'mono', keyLabel(key)), ...actions);
   return { children: [header, h('div', 'scroll padded stack', errors, body)], refresh, report };
 }

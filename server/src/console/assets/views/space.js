@@ -1,11 +1,12 @@
 // The Space view: a treemap of the prefixes, the largest keys, and what fills the history.
 
-import { readSpace } from '../api/usage.js';
-import { escapeBytes, keyLabel, unescapeBytes } from '../lib/bytes.js';
-import { button, emptyState, fill, h, notice } from '../lib/dom.js';
+import { readLoad, readSpace } from '../api/usage.js';
+import { keyLabel, unescapeBytes } from '../lib/bytes.js';
+import { button, emptyState, h, notice } from '../lib/dom.js';
 import { message, number, plural, size } from '../lib/format.js';
+import { patch, retained } from '../lib/patch.js';
 import { link } from '../lib/route.js';
-import { latestOnly } from '../lib/tasks.js';
+import { latestOnly, repeat } from '../lib/tasks.js';
 import { treemap } from '../lib/treemap.js';
 import { limitTable } from './limits.js';
 import { row, table } from './panel.js';
@@ -15,18 +16,30 @@ import { row, table } from './panel.js';
 
 const PREFIXES_MAX = 200;
 const TABLE_ROWS_MAX = 10;
+const LIMITS_POLL_MS = 5000;
 
 /**
- * Each load walks all keys, so this view does not poll.
+ * Each load walks all keys, so this view polls only the limits.
  * @param {AbortSignal} signal @returns {import('../lib/route.js').View}
  */
 export function spaceView(signal) {
   const element = h('div', 'stack');
   const loadSignal = latestOnly(signal);
+  const [limits, errors] = [retained(h('div')), retained(h('div'))];
+  let shown = '';
+  const refreshLimits = repeat(async () => {
+    try {
+      patch(limits, limitTable((await readLoad(1)).members, refreshLimits, () => shown));
+      patch(errors);
+    } catch (error) {
+      patch(errors, notice('warn', `The limits cannot be read. ${message(error)}`));
+    }
+  }, LIMITS_POLL_MS, signal);
 
   /** @param {string} prefix */
   async function load(prefix) {
     const wanted = loadSignal();
+    shown = prefix;
     const parts = await readSpace(prefix, 2, PREFIXES_MAX, true).then(space => {
       const { keys, history, quotaBytes } = space;
       const quota = quotaBytes ? `; the quota is ${size(quotaBytes)}` : '';
@@ -37,7 +50,7 @@ export function spaceView(signal) {
             h('span', 'muted', `${size(keys.bytes)} in ${plural(keys.count, 'key')}${quota}`),
             button('Refresh', () => load(prefix))),
           keys.count ? drawTree(prefix, keys) : emptyState('No keys', 'None that you can read.')),
-        limitTable(space.limits, () => load(prefix), escapeBytes(prefix)),
+        errors, limits,
         h('div', 'charts',
           entryTable('Prefixes', 'Keys', keys.prefixes, 'space'),
           entryTable('Largest keys', 'Keys', keys.largest, 'keys'),
@@ -48,9 +61,9 @@ export function spaceView(signal) {
           ] : [notice('warn', space.historyError)])),
       ];
     }, error => [notice('warn', message(error), ' ', button('Try again', () => load(prefix)))]);
-    if (!wanted.aborted) fill(element, ...parts);
+    if (!wanted.aborted) patch(element, ...parts);
   }
-  fill(element, h('p', 'empty', 'Loading…'));
+  patch(element, h('p', 'empty', 'Loading…'));
   return { element, select: ({ key }) => load(key) };
 }
 
@@ -114,5 +127,6 @@ function entryTable(title, unit, entries, view) {
     return row(h('a', { className: 'mono', href }, keyLabel(key)), size(bytes), number(count));
   });
   return h('section', { className: 'card usage', ariaLabel: title },
-    h('header', {}, h('h2', {}, title)), table(['Name', 'Size', unit], h('tbody', {}, ...rows)));
+    h('header', {}, h('h2', {}, title)),
+    h('div', 'scroll', table(['Name', 'Size', unit], h('tbody', {}, ...rows))));
 }

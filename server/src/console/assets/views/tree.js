@@ -2,8 +2,9 @@
 
 import { readSpace } from '../api/usage.js';
 import { keyLabel, unescapeBytes } from '../lib/bytes.js';
-import { arrange, emptyState, h, notice, patch } from '../lib/dom.js';
+import { emptyState, h, notice } from '../lib/dom.js';
 import { number, size } from '../lib/format.js';
+import { patch, retained } from '../lib/patch.js';
 import { link } from '../lib/route.js';
 import { latestOnly, repeat } from '../lib/tasks.js';
 import { Branch } from './branch.js';
@@ -179,7 +180,7 @@ export class Tree {
       this.#focused = (this.#rows[Math.max(position, 0)] ?? this.#rows.at(-1))?.id ?? '';
     }
     this.#elements = new Map(this.#rows.map(row => [row.id, this.#renderRow(row)]));
-    arrange(this.#list, [...this.#elements.values()]);
+    patch(this.#list, ...this.#elements.values());
     if (hadFocus) this.#elements.get(this.#focused)?.focus({ preventScroll: true });
     if (this.#scrolledTo !== this.#selected && this.#elements.has(this.#selected)) {
       this.#scrolledTo = this.#selected;
@@ -196,8 +197,8 @@ export class Tree {
 
   /** @param {Row} row */
   #renderRow({ id, text, level, entry, activate }) {
-    const element = this.#elements.get(id) ?? h('div', { role: 'treeitem' },
-      h('span', 'icon'), h('span', 'name'), h('span', 'badge warn'), h('span', 'muted'));
+    const element = this.#elements.get(id) ?? retained(h('div', { role: 'treeitem' },
+      h('span', 'icon'), h('span', 'name'), h('span', 'badge warn'), h('span', 'muted')));
     const [icon, name, ttl, count] = element.querySelectorAll('span');
     element.className = entry ? '' : 'pager';
     element.ariaLevel = `${level}`;
@@ -218,7 +219,7 @@ export class Tree {
       const keys = branch?.page ? number(branch.page.count ?? 0) : branch && '…';
       const sizes = this.#shown.map(it => this.#sizes.get(it)?.bytes.get(entry.key));
       const bytes = sizes.findLast(Boolean);
-      count.textContent = [keys, bytes && size(bytes)].filter(Boolean).join(' · ');
+      patch(count, [keys, bytes && size(bytes)].filter(Boolean).join(' · '));
       icon.onclick = event => {
         event.stopPropagation();
         this.#toggle(entry.key);

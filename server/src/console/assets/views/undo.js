@@ -1,4 +1,4 @@
-// The dialogs of an undo: the preview with its confirmation, and the report.
+// The dialog that previews an undo, and applies it.
 
 import { changesAround, leaderTime, revisionAt } from '../api/changes.js';
 import { applyUndo, checkUndo, planUndo, selectWrites } from '../api/undo.js';
@@ -8,22 +8,16 @@ import { dateTime, message, number, plural } from '../lib/format.js';
 import { parsePoint } from '../lib/point.js';
 import { prefixRange } from '../lib/ranges.js';
 import { openDialog } from './dialog.js';
+import { diffBlock } from './differences.js';
 import { pager } from './pager.js';
-import { diffBlock, valueBlock } from './value.js';
+import { showReport } from './report.js';
+import { valueBlock } from './value.js';
 
 /** @import { Outcome, Step } from '../api/undo.js' */
 /** @import { Bytes } from '../lib/bytes.js' */
 
 const PAGE_KEYS = 20;
 const SKEW_MAX_MS = 86_400_000;
-
-/** @type {Record<string, string>} */
-const REASONS = {
-  'conflict': 'Another client changed it after the preview.',
-  'expired': 'Its lease or TTL ended after the preview.',
-  'lost': 'Another client deleted it again. Stop that client, and repeat the undo.',
-  'too large': 'It exceeds --max-request-bytes.',
-};
 
 /**
  * Previews an undo, and applies it if the user agrees. Resolves to whether it began to write.
@@ -35,30 +29,36 @@ export async function undo(prefix, input, onStatus, signal) {
   const { to, source, context } = await resolve(prefix, input);
   const { steps, locks, revision } = await planUndo(prefix, to,
     count => onStatus(`Read ${plural(count, 'change')}…`), signal);
-  if (locks) context.push(`Leaving ${plural(locks, 'key')} of locks or elections unchanged.`);
-  const subject = locks ? 'Nothing else' : 'Nothing';
-  onStatus(steps.length ? '' : [`${subject} differs from ${source}.`, ...context].join(' '));
-  if (!steps.length) return false;
+  const plan = { prefix, to, revision, locks };
+  const isSame = !steps.length && !locks.length;
+  onStatus(isSame ? [`Nothing differs from ${source}.`, ...context].join(' ') : '');
+  if (!steps.length) {
+    if (locks.length) await showReport([], new Map(), [], plan);
+    return false;
+  }
+  if (locks.length) {
+    context.push(`Leaving ${plural(locks.length, 'key')} of locks or elections unchanged.`);
+  }
 
-  const preview = planPreview(steps);
-  const closed = new AbortController();
+  const preview = planPreview(steps, locks);
   /** @type {Map<Step, Outcome>} */
   const outcomes = new Map();
   /** Fixed by the first attempt. @type {Step[] | undefined} */
   let writes;
-  let attempt = Promise.resolve();
 
-  /** @param {HTMLButtonElement} submit */
-  async function onSubmit(submit) {
+  /** @param {HTMLButtonElement} submit @param {AbortSignal} canceled */
+  async function onSubmit(submit, canceled) {
     const all = writes ??= preview.freeze();
-    attempt = applyUndo(all.filter(step => !outcomes.has(step)), (step, outcome) => {
-      outcomes.set(step, outcome);
-      submit.textContent = `${number(outcomes.size)} of ${number(all.length)} done`;
-    }, closed.signal).then(() => checkUndo(all.filter(step => outcomes.get(step) === 'restored'),
-      (step, outcome) => outcomes.set(step, outcome), closed.signal));
     try {
-      await attempt;
+      await applyUndo(all.filter(step => !outcomes.has(step)), (step, outcome) => {
+        outcomes.set(step, outcome);
+        submit.textContent = `${number(outcomes.size)} of ${number(all.length)} done`;
+      }, canceled);
+      await checkUndo(all.filter(step => outcomes.get(step) === 'restored'),
+        (step, outcome) => outcomes.set(step, outcome), canceled);
     } catch (cause) {
+      // The report follows, and lists what is left.
+      if (canceled.aborted) return;
       submit.textContent = 'Continue';
       throw new Error(`The undo stopped. ${message(cause)}`, { cause });
     }
@@ -76,10 +76,8 @@ export async function undo(prefix, input, onStatus, signal) {
     ],
     action: 'Undo', onSubmit, isDangerous: true, isWide: true,
   });
-  closed.abort();
   if (!writes) return false;
-  await attempt.catch(() => {});
-  await showReport(writes, outcomes, preview.skipped(), { to, revision });
+  await showReport(writes, outcomes, preview.skipped(), plan);
   return true;
 }
 
@@ -113,8 +111,8 @@ async function resolve(prefix, input) {
 const isKubernetesObject = ({ key, target }) =>
   key.startsWith('/registry/') || /^(k8s[\0:]|\{"apiVersion":)/.test(target?.value ?? '');
 
-/** @param {Step[]} steps */
-function planPreview(steps) {
+/** @param {Step[]} steps @param {Step[]} locks */
+function planPreview(steps, locks) {
   const expired = steps.filter(step => step.hasExpired);
   const [summary, list] = [h('strong'), h('div', 'plan')];
   const withExpired = h('input', { type: 'checkbox', onchange: render });
@@ -122,13 +120,18 @@ function planPreview(steps) {
   const skipped = () => (withExpired.checked ? [] : expired);
 
   function render() {
-    const writes = selectWrites(steps, withExpired.checked).sort(byKey);
+    const writes = selectWrites(steps, withExpired.checked);
     const creates = writes.filter(step => !step.current).length;
     const deletes = writes.filter(step => !step.target).length;
     summary.textContent = `${number(creates)} to create, `
       + `${number(writes.length - creates - deletes)} to update, ${number(deletes)} to delete`;
-    fill(list, ...pages.page([...writes, ...skipped().toSorted(byKey)])
-      .map(step => stepRow(step, !withExpired.checked && step.hasExpired)));
+    /** @param {Step[]} some @param {string} [reason] */
+    const rows = (some, reason) => some.toSorted(byKey).map(step => ({ step, reason }));
+    const all = [
+      ...rows(writes), ...rows(skipped(), 'its lease or TTL has ended'),
+      ...rows(locks, 'it looks like part of a lock'),
+    ];
+    fill(list, ...pages.page(all).map(({ step, reason }) => stepRow(step, reason)));
   }
   render();
   return {
@@ -150,14 +153,14 @@ function planPreview(steps) {
 /** @param {Step} a @param {Step} b */
 const byKey = (a, b) => (a.key < b.key ? -1 : 1);
 
-/** @param {Step} step @param {boolean} [isSkipped] */
-function stepRow(step, isSkipped) {
+/** @param {Step} step @param {string} [reason] Why it is skipped. */
+function stepRow(step, reason) {
   const { key, target, current } = step;
   let action = current ? badge('Update', 'info') : badge('Create', 'good');
   if (!target) action = badge('Delete', 'bad');
-  if (isSkipped) action = badge('Skip');
+  if (reason) action = badge('Skip');
   const row = h('details', {}, h('summary', {},
-    action, h('code', {}, keyLabel(key)), ' ', h('span', 'muted', expiryNote(step, isSkipped))));
+    action, h('code', {}, keyLabel(key)), ' ', h('span', 'muted', reason ?? expiryNote(step))));
   // Values can be large, so they are rendered on request.
   row.addEventListener('toggle', () => row.append(target && current
     ? diffBlock(current.value, target.value)
@@ -165,42 +168,11 @@ function stepRow(step, isSkipped) {
   return row;
 }
 
-/** @param {Step} step @param {boolean} [isSkipped] */
-function expiryNote({ target, current, hasExpired }, isSkipped) {
+/** @param {Step} step */
+function expiryNote({ target, current, hasExpired }) {
   if (!target) return '';
-  if (hasExpired) return isSkipped ? 'its lease or TTL has ended' : 'without its lease or TTL';
+  if (hasExpired) return 'without its lease or TTL';
   if (target.lease) return `with its lease ${target.lease.toString(16)}`;
   if (target.deadline !== undefined) return 'with a new lease for the rest of its TTL';
   return current?.lease || current?.deadline !== undefined ? 'loses its lease or TTL' : '';
-}
-
-/**
- * @param {Step[]} writes @param {Map<Step, Outcome>} outcomes @param {Step[]} skipped
- * @param {{to: bigint, revision: bigint}} plan
- */
-function showReport(writes, outcomes, skipped, { to, revision }) {
-  const failed = [...outcomes].filter(([, outcome]) => outcome !== 'restored');
-  const [restored, rest] = [outcomes.size - failed.length, writes.length - outcomes.size];
-  const list = h('div', 'plan');
-  const pages = pager(PAGE_KEYS, render);
-  function render() {
-    fill(list, ...pages.page(failed).map(([{ key }, outcome]) =>
-      h('p', {}, h('code', {}, keyLabel(key)), ' ', h('span', 'muted', REASONS[outcome]))));
-  }
-  render();
-  return openDialog({
-    title: rest || failed.length ? 'The undo is incomplete' : 'The undo is complete',
-    body: [
-      h('p', {}, `Restored ${plural(restored, 'key')}.`,
-        skipped.length > 0 && ` Skipped ${plural(skipped.length, 'key')} whose lease or TTL ended.`,
-        restored > 0 && ` Revision ${revision} has the state before this undo.`),
-      rest > 0 && notice('warn',
-        `It stopped with ${plural(rest, 'key')} left. To finish, undo to revision ${to} again.`
-        + ' The new preview also lists what others have written since; to keep that, run'
-        + ` quoratectl undo with --to ${to} --until ${revision}.`),
-      failed.length > 0 && h('strong', {}, `Could not restore ${plural(failed.length, 'key')}:`),
-      list, pages.element,
-    ],
-    action: 'Close', isReport: true, isWide: failed.length > 0,
-  });
 }

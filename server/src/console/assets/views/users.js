@@ -3,8 +3,9 @@
 import { access } from '../api/access.js';
 import { Accounts } from '../api/users.js';
 import { fromText, keyLabel, toText } from '../lib/bytes.js';
-import { badge, button, emptyState, h, patch } from '../lib/dom.js';
+import { badge, button, emptyState, h } from '../lib/dom.js';
 import { number } from '../lib/format.js';
+import { patch, retained } from '../lib/patch.js';
 import { UNBOUNDED, keyRange, prefixRange } from '../lib/ranges.js';
 import { listView } from './list.js';
 import { pager } from './pager.js';
@@ -97,8 +98,8 @@ function roleDetails(accounts, name, signal) {
     details.refresh();
   }, 'quiet');
   const rest = h('p', { hidden: true }, progress, checkMore);
-  const users = h('article', { ariaLabel: 'Users' },
-    h('h3', {}, 'Users'), names, pages.element, rest);
+  const users = retained(h('article', { ariaLabel: 'Users' },
+    h('h3', {}, 'Users'), names, pages.element, rest));
 
   const details = panel(name, [badge('Role')], async body => {
     await permissions.load();
@@ -109,7 +110,7 @@ function roleDetails(accounts, name, signal) {
     const members = pages.page(await accounts.usersWith(role, candidates, signal));
     patch(names, ...members.map(user => nameLink('users', fromText(user))),
       !members.length && h('span', 'muted', 'None'));
-    progress.textContent = `Checked ${number(candidates.length)} of ${number(all.length)} users.`;
+    patch(progress, `Checked ${number(candidates.length)} of ${number(all.length)} users.`);
     rest.hidden = candidates.length === all.length;
   }, signal);
   return details.children;
@@ -128,16 +129,17 @@ function permissionList(accounts, role, ...title) {
     const { permissions = [], knowsPatterns = true } = loaded ?? {};
     patch(rows, ...pages.page(permissions).map(it => permissionRow(it, knowsPatterns)));
     list.hidden = !permissions.length;
-    if (role === 'root') note.textContent = 'Has access to all keys and all administration.';
-    else if (!loaded) note.textContent = 'This role does not exist.';
-    else if (!permissions.length) note.textContent = 'No permissions.';
-    else note.textContent = knowsPatterns ? '' : 'Any v2 patterns are shown as their v3 ranges.';
-    note.hidden = !note.textContent;
+    let text = knowsPatterns ? '' : 'Any v2 patterns are shown as their v3 ranges.';
+    if (role === 'root') text = 'Has access to all keys and all administration.';
+    else if (!loaded) text = 'This role does not exist.';
+    else if (!permissions.length) text = 'No permissions.';
+    patch(note, text);
+    note.hidden = !text;
   }
 
   return {
-    element: h('article', { ariaLabel: `Role ${keyLabel(fromText(role))}` },
-      h('h3', {}, ...title), list, pages.element, note),
+    element: retained(h('article', { ariaLabel: `Role ${keyLabel(fromText(role))}` },
+      h('h3', {}, ...title), list, pages.element, note)),
     async load() {
       if (role !== 'root') loaded = await accounts.permissions(role);
       render();
