@@ -62,7 +62,7 @@ copy_all() {
 first_start() {
     local name permits=(*/first-start)
     set -- "${permits[@]%/*}"
-    (($#)) || fail "this cluster has had its first start. If it has lost its data, restore a backup"
+    (($#)) || fail "this cluster has had its first start. If it is down, run: quoratectl doctor"
     for name; do
         prepare "$name"
         copy "$name"
@@ -130,7 +130,7 @@ prepare() {
         grep -qs "^[^#]*/etc/quorate/quorate.yaml" - /etc/default/quorate' ||
         fail "the service on $1 would not read /etc/quorate; install the current package there"
     on "$1" "test ! -d /var/lib/quorate || test -z \"\$($find_data)\"" ||
-        fail "$1 has files in /var/lib/quorate. To give them up, run: $0 --clear $1"
+        fail "$1 has files in /var/lib/quorate. Only if no cluster needs them, run: $0 --clear $1"
 }
 
 copy() {
