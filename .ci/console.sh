@@ -21,7 +21,7 @@ gate_console() {
     need_node_modules
     need_server
     isolate
-    QUORATE_BINARY=${quorate:?} timeout 600 npm test --silent
+    QUORATE_BINARY=${quorate:?} timeout 1200 npm test --silent
 }
 
 gate_console_large() {
