@@ -39,7 +39,7 @@ gate_dist() {
     need_dist_tools
     need_server
     server/dist/build --binaries "$(dirname "${quorate:?}")" --output "${scratch:?}/dist"
-    test_artifacts "$scratch/dist" packages kubeadm 'chart --short' 'chart_upgrade --short'
+    test_artifacts "$scratch/dist" packages 'chart --short' 'chart_upgrade --short'
 }
 
 # All cases, on the optimized artifacts. It leaves them in target/dist.
@@ -48,7 +48,7 @@ gate_dist_full() {
     need_dist_tools
     rm -rf target/dist
     server/dist/build
-    test_artifacts target/dist 'packages --optimized' kubeadm chart chart_upgrade
+    test_artifacts target/dist 'packages --optimized' chart chart_upgrade
 }
 
 # unpack_crates DIRECTORY: unpacks its crates in $scratch, and sets $patches to the options with

@@ -44,7 +44,7 @@ row advisories release checks Cargo.lock deny.toml -- gate_advisories
 row oldest_rust release checks @product @engine -- gate_oldest_rust
 
 row life release servers @product @pages $t/life $t/dist/sandbox.py -- gate_life
-row dist release servers @product $t/dist $i/kubernetes docs/kubernetes.md -- gate_dist
+row dist release servers @product $t/dist $i/kubernetes -- gate_dist
 row file_faults release servers @product $t/faults/files -- gate_file_faults
 row process_faults_full release servers @product @engine -- gate_process_faults_full
 row kubernetes_outages release servers @product $i/kubernetes -- gate_kubernetes_outages
@@ -82,6 +82,7 @@ row instructions release alone @product benches/instructions.{py,txt} -- gate_in
 row greedy release alone @product server/testing benches/{src,greedy} -- gate_greedy
 row move release alone @product $i/{etcd,move,kubernetes} docs/move.md -- gate_move
 row kubernetes_migration release alone @product $i/{kubernetes,etcd,move} -- gate_kubernetes_migration
+row machines_kubeadm release alone @product @pages $t/dist -- gate_machines_kubeadm
 row machines_systemd release alone @product @pages $t/{dist,life} -- gate_machines_systemd
 row machines_systemd_257 release alone @product @pages $t/dist -- gate_machines_systemd_257
 row machines_containers release alone @product $t/dist docs/installation.md -- gate_machines_containers

@@ -40,7 +40,7 @@ released_artifacts() {
 }
 
 # in_guest TEST SUITE PACKAGES ARGUMENT...: QUORATE_ARTIFACTS names an output of server/dist/build,
-# and QUORATE_CASES is a pattern for the cases to run.
+# and QUORATE_CASES is a pattern for the cases to run. A gate may raise $guest_seconds.
 in_guest() {
     local artifacts=${QUORATE_ARTIFACTS:-$scratch/dist} guest
     guest=guest-$2-$(cksum <<<"$3 $(declare -f guest_tree)" | cut -d ' ' -f 1)
@@ -52,9 +52,9 @@ in_guest() {
         need_optimized quorate quoratectl
         server/dist/build --binaries "${optimized:?}" --output "$artifacts"
     fi
-    as_root env PATH="${tools:?}/qemu-10:$PATH:/usr/sbin" timeout --kill-after 10 3600 \
-        "server/tests/dist/$1.py" "$artifacts" "$tools/$guest/root" "${@:4}" \
-        --only="${QUORATE_CASES:-}"
+    as_root env PATH="${tools:?}/qemu-10:$PATH:/usr/sbin" timeout --kill-after 10 \
+        "${guest_seconds:-3600}" "server/tests/dist/$1.py" "$artifacts" "$tools/$guest/root" \
+        "${@:4}" --only="${QUORATE_CASES:-}"
 }
 
 container_packages=podman,crun,netavark,nftables,containerd,containernetworking-plugins,catatonit
@@ -93,11 +93,21 @@ gate_machines_docker() {
     in_guest docker trixie docker.io,docker-cli,docker-compose,curl,make
 }
 
-gate_machines_kubelet() {
+need_node_tools() {
     need_dist_tools
     need skopeo skopeo
     cached registry-2 from_debian bookworm docker-registry
     cached kubectl-1.34 from_conda kubernetes-client=1.34
     PATH=$tools/registry-2/usr/bin:$tools/kubectl-1.34/bin:$PATH
+}
+
+gate_machines_kubelet() {
+    need_node_tools
     in_guest node trixie "$container_packages"
+}
+
+gate_machines_kubeadm() {
+    need_node_tools
+    need_etcd_3_5
+    guest_seconds=7200 in_guest kubeadm trixie "$container_packages"
 }

@@ -1,204 +1,278 @@
 #!/usr/bin/env python3
-"""Runs the manual's kubeadm recipe: a stacked control plane whose static etcd pods use the image.
+"""Follows the manual through the life of a kubeadm cluster, on one node in a VM.
 
-kubeadm's phases write the certificates and manifests, and change the membership. This test stands
-in for the kubelet: it runs each manifest's command, probes it, and creates its mirror pod.
+It starts on quorate, goes back to etcd, and moves to quorate again. Each case continues where the
+previous one ended, so the first failure ends the test.
 """
 
-import argparse
 import json
 import re
-import shutil
-import ssl
-from pathlib import Path
+import sys
 
-from sandbox import DIST, Container, Host, Image  # isort: skip
+from sandbox import DIST, Image  # isort: skip
 
 import yaml
-from launcher import TIMEOUT, Process, equal, eventually, new_directory, request, run, run_cases
+from guest import ADDRESS, manual, parse_arguments, select
+from kubeadm_join import JoiningNode
+from kubeadm_node import ETCD_IMAGE, ETCD_VERSION, NAME, Node
+from launcher import equal, run, run_cases
 
-VERSION = run("kubeadm", "version", "--output=short").stdout.strip().split("-")[0]
-ADMIN = "/etc/kubernetes/super-admin.conf"
-SHARED = ["ca.crt", "ca.key", "sa.key", "sa.pub", "front-proxy-ca.crt", "front-proxy-ca.key"]
-SHARED += ["etcd/ca.crt", "etcd/ca.key"]
-
-
-class Node:
-    def __init__(self, image):
-        self.image, self.host, self.root = image, Host(), new_directory()
-        self.name, self.etcd = self.host.name, None
-        self.url = f"https://{self.host.address}:6443"
-        self.pki = self.root / "etc/kubernetes/pki"
-        self.registration = {"name": self.name, "criSocket": "unix:///run/absent.sock"}
-        self.endpoint = {"advertiseAddress": self.host.address}
-        (self.root / "tmp").mkdir()
-
-    def configure(self, **kinds):
-        header = {"apiVersion": "kubeadm.k8s.io/v1beta4"}
-        documents = [header | {"kind": kind} | fields for kind, fields in kinds.items()]
-        (self.root / "kubeadm.yaml").write_text(yaml.safe_dump_all(documents))
-
-    def kubeadm(self, arguments, *flags):
-        flags = flags or ["--config=/kubeadm.yaml"]
-        return [*self.host.enter, "kubeadm", f"--rootfs={self.root}", *arguments.split(), *flags]
-
-    def manifest(self, name):
-        path = self.root / f"etc/kubernetes/manifests/{name}.yaml"
-        return eventually(path.name, lambda: yaml.safe_load(path.read_text()))
-
-    def start_etcd(self):
-        spec = self.manifest("etcd")["spec"]
-        [self.definition] = spec["containers"]
-        equal(self.definition["image"], f"registry.example.com/quorate/etcd:{self.image.version}")
-        paths = {it["name"]: self.root / it["hostPath"]["path"][1:] for it in spec["volumes"]}
-        mounts = {it["mountPath"]: paths[it["name"]] for it in self.definition["volumeMounts"]}
-        image = self.image
-        self.container = Container(self.host, image.rootfs, image.environment, mounts, image.user)
-        self.etcd = Process(*self.container.command(*self.definition["command"]))
-
-    def wait_for_probes(self):
-        ports = {it["name"]: it["containerPort"] for it in self.definition.get("ports", [])}
-        for kind in "startupProbe", "livenessProbe", "readinessProbe":
-            probe = self.definition[kind]["httpGet"]
-            url = f"http://{probe['host']}:{ports.get(probe['port'], probe['port'])}{probe['path']}"
-            curl = [*self.host.enter, "curl", "--fail", "--max-time", "10", url]
-            self.etcd.until(kind, lambda curl=curl: run(*curl, succeeds=None).returncode == 0)
-
-    def start_apiserver(self):
-        [definition] = self.manifest("kube-apiserver")["spec"]["containers"]
-        command = [it.replace("=/etc/", f"={self.root}/etc/") for it in definition["command"]]
-        self.apiserver = Process(*self.host.enter, *command)
-
-    def etcdctl(self, *arguments):
-        pki = "/etc/kubernetes/pki/etcd"
-        flags = [f"--cacert={pki}/ca.crt", f"--cert={pki}/peer.crt", f"--key={pki}/peer.key"]
-        flags += ["--endpoints=https://127.0.0.1:2379", "--command-timeout=60s"]
-        return run(*self.container.command("quoratectl", *flags, *arguments)).stdout
+CONTROL_PLANE = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"]
+ADDONS = ["coredns", "coredns", "kube-proxy"]
+KINDS = "deployments,replicasets,pods,services,secrets,serviceaccounts,configmaps"
 
 
-class ControlPlane:
-    def __init__(self, artifacts):
-        image = Image(artifacts)
-        image.version = image.name.split(":")[1]
-        self.nodes = [Node(image) for _ in range(3)]
-        self.first, self.tls = self.nodes[0], None
-
-    def log_in(self):
-        [user] = yaml.safe_load((self.first.root / ADMIN[1:]).read_text())["users"]
-        pair = new_directory() / "pair"
-        encoded = [user["user"][f"client-{part}-data"] for part in ("certificate", "key")]
-        pair.write_text("".join(run("base64", "-d", input=it).stdout for it in encoded))
-        self.tls = ssl.create_default_context(cafile=self.first.pki / "ca.crt")
-        self.tls.load_cert_chain(pair)
-
-    def call(self, path, body=None, node=None):
-        url = (node or self.first).url + path
-        return request("POST" if body else "GET", url, body, tls=self.tls).ok().text
-
-    def mirror(self, node, name="etcd"):
-        """kubeadm finds the members through the annotations of these pods."""
-        pod = node.manifest(name)
-        pod["metadata"]["name"] = f"{name}-{node.name}"
-        pod["metadata"]["annotations"]["kubernetes.io/config.mirror"] = "mirror"
-        pod["spec"]["nodeName"] = node.name
-        eventually("the mirror pod", lambda: self.call("/api/v1/namespaces/kube-system/pods", pod))
-
-    def voters(self):
-        members = json.loads(self.first.etcdctl("member", "list", "--json"))["members"]
-        return sorted(it.get("name", "") for it in members if not it.get("isLearner"))
+def block(page, heading, index=0):
+    """A code block of the manual, without the nodes b and c."""
+    script = re.sub(r",(https://)?[bc][:=][^,\s\"]+", "", manual(page, heading, index))
+    return re.sub(r"\ba:(?=\d)", f"{ADDRESS}:", script)
 
 
-def init(plane):
-    node, manual = plane.first, Path(DIST, "../../docs/kubernetes.md").read_text()
-    recipe = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", manual)[1])
-    node.configure(
-        InitConfiguration={
-            "nodeRegistration": node.registration,
-            "localAPIEndpoint": node.endpoint,
-        },
-        ClusterConfiguration=recipe
-        | {
-            "kubernetesVersion": VERSION,
-            "controlPlaneEndpoint": node.url.removeprefix("https://"),
-            "encryptionAlgorithm": "ECDSA-P256",
-        },
+def inline(page, start):
+    """The command in the manual's text that starts like this."""
+    text = (DIST / f"../../docs/{page}.md").read_text()
+    return re.search(f"`({re.escape(start)}[^`]*)`", text)[1]
+
+
+def connected(script):
+    return manual("kubernetes", "kubeadm", 3) + script
+
+
+def objects(node):
+    """The UID and the data of everything in the namespace `shop`."""
+    items = json.loads(node.kubectl("get", "--namespace=shop", KINDS, "--output=json"))["items"]
+    return {
+        (it["kind"], it["metadata"]["name"]): (it["metadata"]["uid"], it.get("data"))
+        for it in items
+    }
+
+
+def runs_on_etcd(node):
+    """Asks the API server's endpoint. quorate reports a later version."""
+    return ETCD_VERSION in node.sh(connected("quoratectl endpoint status"))
+
+
+def wait_for_system_pods(node, stale=()):
+    """Ignores the containers with the IDs in `stale`."""
+
+    def are_ready():
+        ready = [pod for pod, it in node.containers("kube-system").items() if it not in stale]
+        names = CONTROL_PLANE + ADDONS
+        return all(sum(pod.startswith(it) for pod in ready) == names.count(it) for it in names)
+
+    node.wait("the pods of kube-system", are_ready)
+
+
+def wait_for_new_container(node, old):
+    """The pod of `shop` runs again."""
+    [(pod, container)] = old.items()
+    node.wait(pod, lambda: node.containers("shop").get(pod, container) != container)
+
+
+def check_cluster(node, expected):
+    """`shop` has these objects, and the controllers, the scheduler and the kubelet work."""
+    node.wait("the API server", lambda: node.kubectl("get", "--raw", "/readyz"))
+    equal(objects(node), expected)
+    node.deploy("default", f"check{next(node.numbers)}")
+
+
+def edit_config_map(node, name, key, edit):
+    text = node.get(f"/api/v1/namespaces/kube-system/configmaps/{name}")["data"][key]
+    patch = json.dumps({"data": {key: edit(text)}})
+    node.kubectl("patch", "--namespace=kube-system", "configmap", name, "--patch", patch)
+
+
+def configure_etcd(node, local):
+    """Replaces `etcd.local` in the configuration that kubeadm keeps."""
+
+    def edit(text):
+        return yaml.safe_dump(yaml.safe_load(text) | {"etcd": {"local": local}})
+
+    edit_config_map(node, "kubeadm-config", "ClusterConfiguration", edit)
+
+
+def init(node):
+    node.sh(inline("kubernetes", "kubeadm init --config"))
+    node.kubeconfig.write_text(node.sh("cat /etc/kubernetes/admin.conf"))
+    # conda-forge's CoreDNS is 1.8, which does not know this option of its cache.
+    edit_config_map(node, "coredns", "Corefile", lambda it: re.sub(r" *disable .*\n", "", it))
+    wait_for_system_pods(node)
+    check = manual("kubernetes", "kubeadm", 2).replace("NODE", NAME)
+    members = node.sh(f"export KUBECONFIG=/etc/kubernetes/admin.conf\n{check}")
+    assert f"started, {NAME}, https://{ADDRESS}:2380" in members, members
+    assert not runs_on_etcd(node)
+
+
+def run_a_deployment(node):
+    node.kubectl("create", "namespace", "shop")
+    node.kubectl("create", "--namespace=shop", "secret", "generic", "key", "--from-literal=a=b")
+    node.kubectl("create", "--namespace=shop", "service", "clusterip", "web", "--tcp=80")
+    node.deploy("shop", "web")
+    equal({kind.lower() + "s" for kind, _ in objects(node)}, set(KINDS.split(",")))
+
+
+def reboot(node):
+    expected, web = objects(node), node.containers("shop")
+    system = node.containers("kube-system")
+    node.guest.reboot()
+    wait_for_system_pods(node, stale=system.values())
+    wait_for_new_container(node, web)
+    check_cluster(node, expected)
+
+
+def undo_a_deleted_namespace(node):
+    expected, web = objects(node), node.containers("shop")
+    address = node.get("/api/v1/namespaces/shop/services/web")["spec"]["clusterIP"]
+    node.kubectl("delete", "namespace", "shop", "--wait=false")
+    node.wait("the deletion", lambda: "shop" not in node.kubectl("get", "namespaces"))
+    equal(objects(node), {})
+    stop, history, _, undo, start = (
+        manual("undo", "Restore Kubernetes objects", index) for index in range(5)
     )
-    for phase in "certs all", "kubeconfig super-admin", "etcd local", "control-plane apiserver":
-        run(*node.kubeadm(f"init phase {phase}"))
-    node.start_etcd()
-    node.wait_for_probes()
-    node.start_apiserver()
-    plane.log_in()
-    eventually("kube-apiserver", lambda: plane.call("/readyz"), 3 * TIMEOUT)
-    flags = ["--config=/kubeadm.yaml", f"--kubeconfig={ADMIN}"]
-    for phase in "upload-config all", "bootstrap-token":
-        run(*node.kubeadm(f"init phase {phase}", *flags))
-    plane.mirror(node)
+    deletion = re.search(r"(\d+) +update", node.sh(connected(history)))[1]
+    undo = connected(undo.replace("91376", str(int(deletion) - 1)))
+    output = node.sh(undo, answer="n\n", status=1)
+    assert "kube-controller-manager is running" in output, output
+
+    node.sh(f"{stop} while pidof kube-controller-manager; do sleep 1; done")
+    output = node.sh(undo, answer="y\n")
+    assert "Is every kube-controller-manager stopped?" in output, output
+    node.sh(f"export KUBECONFIG=/etc/kubernetes/admin.conf\n{start}")
+    wait_for_new_container(node, web)
+    # Its key is outside the namespace, so the API server has to create it again.
+    node.wait("the Service's address", lambda: node.kubectl("get", "ipaddress", address))
+    check_cluster(node, expected)
 
 
-def join(plane):
-    for node in plane.nodes[1:]:
-        (node.pki / "etcd").mkdir(parents=True)
-        for name in SHARED:
-            shutil.copy(plane.first.pki / name, node.pki / name)
-        for name in "super-admin.conf", "admin.conf":
-            shutil.copy(plane.first.root / ADMIN[1:], node.pki.parent / name)
-        node.configure(
-            JoinConfiguration={
-                "nodeRegistration": node.registration,
-                "controlPlane": {"localAPIEndpoint": node.endpoint},
-                "timeouts": {"discovery": "20s", "etcdAPICall": "60s", "kubernetesAPICall": "20s"},
-                "discovery": {"file": {"kubeConfigPath": ADMIN}},
-            }
-        )
-        run(*node.kubeadm("join phase control-plane-prepare certs"))
-        run(*node.kubeadm("join phase control-plane-prepare control-plane"))
-        # This adds a learner, writes the manifest, waits for the member and promotes it.
-        with Process(*node.kubeadm("join phase etcd-join")) as joining:
-            node.start_etcd()
-            equal(joining.child.wait(2 * TIMEOUT), 0)
-        node.wait_for_probes()
-        plane.mirror(node)
-    equal(plane.voters(), [node.name for node in plane.nodes])
+def restore_a_snapshot(node):
+    save, *steps = (block("kubernetes", "Restore under kubeadm", index) for index in range(5))
+    expected, web = objects(node), node.containers("shop")
+    node.sh(connected(save))
+    node.kubectl("delete", "--namespace=shop", "secret", "key")
+    node.deploy("shop", "later")
+    node.sh("".join(steps))
+    check_cluster(node, expected)
+    kubelet = f"/api/v1/nodes/{NAME}/proxy/runningpods/"
+    node.wait("the later pod's end", lambda: "later-" not in node.kubectl("get", "--raw", kubelet))
+    equal(node.containers("shop"), web)
 
 
-def serve_without_the_first_node(plane):
-    first, second, _ = plane.nodes
-    path = "/api/v1/namespaces/default/configmaps"
-    plane.call(path, {"metadata": {"name": "before"}})
-    second.start_apiserver()
-    first.etcd.stop()
-    eventually("a read", lambda: plane.call(f"{path}/before", node=second), 3 * TIMEOUT)
-    eventually("a write", lambda: plane.call(path, {"metadata": {"generateName": "a"}}, second))
-    first.etcd.start()
-    first.wait_for_probes()
+def go_back_to_etcd(node):
+    steps = [block("kubernetes", "Restore under kubeadm", index) for index in range(1, 5)]
+    save, restore = (block("kubernetes", "Go back to etcd under kubeadm", it) for it in (0, 1))
+    restore = re.sub("(?m)^IMAGE=.*", f"IMAGE={ETCD_IMAGE}", restore)
+    expected, web = objects(node), node.containers("shop")
+    node.sh(connected(steps[0] + save + steps[1] + restore + steps[3]))
+    check_cluster(node, expected)
+    configure_etcd(node, {"dataDir": "/var/lib/etcd"})
+    assert runs_on_etcd(node)
+    equal(node.containers("shop"), web)
 
 
-def reset(plane):
-    last = plane.nodes[-1]
-    # Without what a kubelet would have created, kubeadm skips the removal.
-    socket = last.registration["criSocket"]
-    annotations = {"kubeadm.alpha.kubernetes.io/cri-socket": socket}
-    plane.call("/api/v1/nodes", {"metadata": {"name": last.name, "annotations": annotations}})
-    plane.mirror(last, "kube-apiserver")
-    instance = last.root / "var/lib/kubelet/instance-config.yaml"
-    instance.parent.mkdir(parents=True, exist_ok=True)
-    header = {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration"}
-    instance.write_text(yaml.safe_dump(header | {"containerRuntimeEndpoint": socket}))
-    named = ["unshare", "--uts", "sh", "-ec", 'hostname "$0"; exec "$@"', last.name]
-    done = run(*named, *last.kubeadm("reset phase remove-etcd-member", f"--kubeconfig={ADMIN}"))
-    assert "No kubeadm config" not in done.stderr, done.stderr
-    equal(last.etcd.child.wait(TIMEOUT), 0)
-    equal(plane.voters(), [node.name for node in plane.nodes[:-1]])
+def move(node, script, **options):
+    """Runs a script in the admin's shell of move.md."""
+    _, *variables = block("move", "Move from etcd", 1).splitlines(keepends=True)
+    return node.sh("".join(variables) + script, **options)
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("artifacts", help="the output of server/dist/build")
-    plane = ControlPlane(parser.parse_args().artifacts)
-    for case in init, join, serve_without_the_first_node, reset:
-        run_cases("kubeadm", [case], plane)
+def wait_for_move(node):
+    status = "cd /var/lib; quoratectl move status && echo passed || true"
+    node.wait("`move status`", lambda: "passed" in move(node, status).splitlines())
 
+
+def copy_etcd(node):
+    node.sh("""
+        cp /etc/kubernetes/pki/etcd/ca.crt .
+        cp /etc/kubernetes/pki/etcd/healthcheck-client.crt client.crt
+        cp /etc/kubernetes/pki/etcd/healthcheck-client.key client.key
+    """)
+    node.sh(block("move", "Move from etcd", 1))
+    move(node, block("move", "1. Check"))
+    move(node, block("move", "2. Keep a copy").replace("etcdctl", "quoratectl"))
+    node.sh(block("move", "kubeadm"))
+    node.wait_for_port(2479)
+    move(node, block("move", "2. Keep a copy", 2))
+    wait_for_move(node)
+
+
+def add_the_relay(node):
+    node.sh("cp /var/lib/quorate-move/relay.pem .")
+    move(node, block("move", "3. Add the relays") + block("move", "3. Add the relays", 1))
+    node.sh(block("move", "kubeadm", 1))
+    node.wait_for_port(2378)
+    wait_for_move(node)
+    node.wait("the API server", lambda: node.kubectl("get", "--raw", "/readyz"))
+
+
+def switch_and_switch_back(node):
+    def containers():
+        return node.containers("shop"), node.containers("kube-system")[f"kube-apiserver-{NAME}"]
+
+    expected, before = objects(node), containers()
+    to_quorate, to_etcd = block("move", "4. Switch, and switch back").splitlines()
+    for switch in to_quorate, to_etcd, to_quorate:
+        wait_for_move(node)
+        move(node, f"cd /var/lib; {switch}")
+        equal(runs_on_etcd(node), switch == to_etcd)
+        check_cluster(node, expected)
+    equal(containers(), before)
+
+
+def finish_the_move(node):
+    expected = objects(node)
+    move(node, f"cd /var/lib; {block('move', '5. Finish')}", answer="y\n")
+    node.sh(inline("move", "mv /etc/kubernetes/manifests/etcd.yaml"))
+    move(node, block("move", "kubeadm", 2) + block("move", "kubeadm", 3))
+    node.wait_for_port(2379)
+    move(node, inline("move", f"quoratectl --endpoints https://{ADDRESS}:2379"))
+    node.sh(inline("move", "systemctl disable --now quorate-move"))
+    local = yaml.safe_load(manual("kubernetes", "kubeadm", 1))["etcd"]["local"]
+    configure_etcd(node, local | {"dataDir": "/var/lib/quorate"})
+    check_cluster(node, expected)
+    wait_for_system_pods(node)
+    assert not runs_on_etcd(node)
+
+
+def join_and_reset(node):
+    def voters():
+        members = json.loads(node.guest.sh(connected("quoratectl member list --json")))["members"]
+        return sorted(it["name"] for it in members if not it.get("isLearner"))
+
+    # The VM's route to the other nodes leads through the sandbox.
+    run("sysctl", "net.ipv4.ip_forward=1")
+    image = Image(node.artifacts)
+    second, third = JoiningNode(node, image), JoiningNode(node, image)
+    second.join()
+    third.join()
+    equal(voters(), [NAME, second.name, third.name])
+    second.member.stop()
+    node.wait("a write", lambda: node.kubectl("label", "--overwrite", "namespace", "shop", "a=b"))
+    second.member.start()
+    second.wait_for_probes()
+    third.reset()
+    equal(voters(), [NAME, second.name])
+
+
+CASES = [
+    init,
+    run_a_deployment,
+    reboot,
+    undo_a_deleted_namespace,
+    restore_a_snapshot,
+    go_back_to_etcd,
+    copy_etcd,
+    add_the_relay,
+    switch_and_switch_back,
+    finish_the_move,
+    join_and_reset,
+]
 
 if __name__ == "__main__":
-    main()
+    arguments = parse_arguments(__doc__)
+    node = Node(arguments.artifacts, arguments.tree)
+    for case in select(CASES, arguments.only):
+        try:
+            run_cases("kubeadm", [case], node)
+        except SystemExit:
+            print(node.logs(), file=sys.stderr)
+            raise
