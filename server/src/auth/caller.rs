@@ -17,6 +17,7 @@ use super::jwt::{Claims, UnverifiedJwt, Verdict};
 use super::passwords::Passwords;
 use super::token::Token;
 use crate::admission::Record;
+use crate::http::Connection;
 use crate::http::grpc_metadata::Metadata;
 use crate::tls::CommonName;
 
@@ -25,7 +26,7 @@ pub(crate) struct Caller(Result<Credential, AuthError>);
 
 #[derive(Clone)]
 enum Credential {
-    Token(Token),
+    Token(Arc<Token>),
     /// A JWT with a valid signature.
     Jwt(Claims),
     /// A JWT from this address that [`Caller::finish`] checks. Until then, it is invalid.
@@ -60,24 +61,29 @@ impl Caller {
     /// checks disregard it, so that an open watch outlives its token.
     pub(crate) fn new(head: &Parts, node: &Node, passwords: &Passwords) -> Self {
         let address = Record::of(head).map(|it| it.address());
-        Self::with_token(head, token_header(head), address, node, passwords)
+        let parse = |text| Credential::from_token(text, Arc::new, address, node, passwords);
+        Self::of(head, token_header(head).map(parse))
     }
 
-    /// Like [`Self::new`], for a caller that has found the request's token already.
-    pub(crate) fn with_token(
+    /// Like [`Self::new`], for a v3 call whose `token` header has been found already.
+    pub(crate) fn on_connection(
         head: &Parts,
         token: Option<&str>,
-        address: Option<IpAddr>,
+        connection: &Connection,
         node: &Node,
         passwords: &Passwords,
     ) -> Self {
-        Self(match token {
-            Some(token) => Credential::from_token(token, address, node, passwords)
-                .ok_or(AuthError::InvalidToken),
-            None => certificate_name(head)
-                .map(Credential::Certificate)
-                .ok_or(AuthError::Anonymous),
-        })
+        let address = connection.record().client().map(|it| it.ip());
+        let share = |token: Token| token.shared_on(connection, node);
+        let parse = |text| Credential::from_token(text, share, address, node, passwords);
+        Self::of(head, token.map(parse))
+    }
+
+    fn of(head: &Parts, token: Option<Result<Credential, AuthError>>) -> Self {
+        Self(token.unwrap_or_else(|| {
+            let name = certificate_name(head).ok_or(AuthError::Anonymous)?;
+            Ok(Credential::Certificate(name))
+        }))
     }
 
     /// Waits for a check that [`Caller::new`] has postponed, if there is one.
@@ -145,20 +151,22 @@ impl Credential {
     /// member has a JWT key, because other members may still issue them.
     fn from_token(
         text: &str,
+        share: impl FnOnce(Token) -> Arc<Token>,
         address: Option<IpAddr>,
         node: &Node,
         passwords: &Passwords,
-    ) -> Option<Self> {
-        if let Some(token) = Token::parse(text) {
-            return Some(if passwords.tokens().touch(&token, node) {
+    ) -> Result<Self, AuthError> {
+        if let Some(token) = Token::parse(text).map(share) {
+            return Ok(if passwords.tokens().touch(&token, node) {
                 Self::Token(token)
             } else {
                 Self::Refused(token.claimed_user().to_owned())
             });
         }
-        let (verifier, jwt) = (passwords.jwts()?, UnverifiedJwt::parse(text)?);
+        let verifier = passwords.jwts().ok_or(AuthError::InvalidToken)?;
+        let jwt = UnverifiedJwt::parse(text).ok_or(AuthError::InvalidToken)?;
         let verdict = verifier.verify(&jwt, &node.auth(), address);
-        Some(Self::from_jwt(verdict, jwt.claimed_user(), address))
+        Ok(Self::from_jwt(verdict, jwt.claimed_user(), address))
     }
 
     fn from_jwt(verdict: Verdict, claimed_user: &str, address: Option<IpAddr>) -> Self {

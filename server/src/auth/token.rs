@@ -6,7 +6,7 @@
 //! sees it, so that a read causes no write to the log.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -19,6 +19,7 @@ use ring::hmac;
 use tracing::warn;
 
 use crate::admission::lock;
+use crate::http::Connection;
 
 /// The most tokens that a member extends at a time, which take about 16 MiB.
 const EXTENDED_MAX: usize = 200_000;
@@ -26,12 +27,14 @@ const EXTENDED_MAX: usize = 200_000;
 const PURGE_INTERVAL_MILLIS: u64 = 10_000;
 
 /// A well-formed token. Neither its expiry nor its signature has been checked.
-#[derive(Clone)]
 pub(super) struct Token {
     user: String,
     /// Milliseconds since the Unix epoch.
     expiry: u64,
     signature: [u8; 32],
+    /// The signing key and the password hash with which the signature was found valid. Nothing else
+    /// in the cluster affects it, so it needs no new check while both stay the same.
+    verified_with: OnceLock<(Vec<u8>, String)>,
 }
 
 impl Token {
@@ -42,7 +45,25 @@ impl Token {
             user: String::from_utf8(BASE64.decode(parts.next()?).ok()?).ok()?,
             expiry: parts.next()?.parse().ok()?,
             signature: BASE64.decode(parts.next()?).ok()?.try_into().ok()?,
+            verified_with: OnceLock::new(),
         })
+    }
+
+    /// Shares this token among the calls of a connection, so that it is verified once.
+    pub(super) fn shared_on(self, connection: &Connection, node: &Node) -> Arc<Self> {
+        let mut memory = connection.memory();
+        if let Some(last) = memory.get::<Arc<Self>>()
+            && last.user == self.user
+            && (last.expiry, last.signature) == (self.expiry, self.signature)
+        {
+            return Arc::clone(last);
+        }
+        let token = Arc::new(self);
+        // A forged token can have a long name, for which the connection is not charged.
+        if token.verify(&node.auth()).is_some() {
+            memory.insert(Arc::clone(&token));
+        }
+        token
     }
 
     pub(super) fn claimed_user(&self) -> &str {
@@ -51,8 +72,15 @@ impl Token {
 
     /// The token's user, if the signature is valid.
     pub(super) fn verify(&self, auth: &Auth) -> Option<&str> {
-        let (key, message) = signing_input(auth, &self.user, self.expiry)?;
-        hmac::verify(&key, message.as_bytes(), &self.signature).ok()?;
+        let (secret, hash) = (
+            auth.token_secret()?,
+            &auth.users().get(&self.user)?.password,
+        );
+        if (self.verified_with.get()).is_none_or(|it| it.0 != secret || it.1 != *hash) {
+            let (key, message) = signing_input(auth, &self.user, self.expiry)?;
+            hmac::verify(&key, message.as_bytes(), &self.signature).ok()?;
+            let _ = self.verified_with.set((secret.to_vec(), hash.clone()));
+        }
         Some(&self.user)
     }
 }
@@ -168,6 +196,7 @@ mod tests {
             user: "user".to_owned(),
             expiry: issued + TTL,
             signature,
+            verified_with: OnceLock::new(),
         }
     }
 

@@ -2,12 +2,14 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 
+use http::Extensions;
+
 use super::quirks::windows::Windows;
-use crate::admission::{Budget, Charge, ChargeKind, ConnectionRecord};
+use crate::admission::{Budget, Charge, ChargeKind, ConnectionRecord, lock};
 
 /// The memory of a connection that still waits to be admitted: its task and its socket.
 const WAITING_BYTES: usize = 2 << 10;
@@ -30,6 +32,7 @@ pub(super) struct State {
     pub(super) windows: Windows,
     /// For HTTP/2, the input that requests have taken out of h2, and their handlers have not read.
     pub(super) unread_bytes: AtomicUsize,
+    memory: Mutex<Extensions>,
 }
 
 impl Connection {
@@ -44,6 +47,7 @@ impl Connection {
             unanswered_frames: AtomicUsize::new(0),
             windows: Windows::default(),
             unread_bytes: AtomicUsize::new(0),
+            memory: Mutex::default(),
         }))
     }
 
@@ -72,6 +76,11 @@ impl Connection {
 
     pub(crate) fn record(&self) -> &ConnectionRecord {
         &self.0.record
+    }
+
+    /// Small values that handlers keep from one request to the next, by type.
+    pub(crate) fn memory(&self) -> MutexGuard<'_, Extensions> {
+        lock(&self.0.memory)
     }
 
     pub(crate) fn keep_open(&self) {

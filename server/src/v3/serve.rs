@@ -51,8 +51,8 @@ pub(super) async fn serve(
     };
     let deadline = set_deadline(&record, method, &metadata);
 
-    let address = record.client().map(|client| client.ip());
-    let mut caller = Caller::with_token(&head, metadata.token_text(), address, node, passwords);
+    let token = metadata.token_text();
+    let mut caller = Caller::on_connection(&head, token, connection, node, passwords);
     trust_connection(&record, node, method, &caller);
     record.facts(|facts| (facts.method, facts.counts.calls) = (method.path, 1));
     let admitted = record.admit(method.charge_kind()).await;

@@ -54,6 +54,40 @@ async fn a_token_works_on_every_member_and_after_restarts_until_auth_is_disabled
 }
 
 #[tokio::test]
+async fn a_token_that_a_connection_has_used_proves_nothing_for_later_calls() {
+    let server = TestServer::start(&[]).await;
+    let guest = Session::anonymous(server.address);
+    guest.add_user("user", &[["READ", "/a", ""]]).await;
+    let root = guest.enable_auth().await;
+    let mut connection = Client::connect(server.address).await;
+    let mut status_with = async |token: &str| {
+        let (headers, body) = ([("Authorization", token)], expand(KEY).to_string());
+        let response = connection.ask_with("POST", "/v3/kv/range", &headers, &body);
+        response.await.status
+    };
+
+    let token = guest.login("user").await.token;
+    let (signed, _) = token.rsplit_once('.').unwrap();
+    for forged in [
+        token.replacen("dXNlcg", "cm9vdA", 1),
+        token.replacen('.', ".9", 1),
+        format!("{signed}.{}", "A".repeat(43)),
+    ] {
+        assert_eq!(status_with(&token).await, 200);
+        assert_eq!(status_with(&forged).await, 401, "{forged}");
+    }
+    let change = json!({"name": "user", "password": "other"});
+    root.ok("auth/user/changepw", change).await;
+    assert_eq!(status_with(&token).await, 401);
+
+    // Enabling authentication again replaces the signing key.
+    assert_eq!(status_with(&root.token).await, 200);
+    root.ok("auth/disable", "{}").await;
+    guest.ok("auth/enable", "{}").await;
+    assert_eq!(status_with(&root.token).await, 401);
+}
+
+#[tokio::test]
 async fn streams_outlive_their_token_but_not_their_permission() {
     let server = TestServer::start(&["--auth-token-ttl=3"]).await;
     let guest = Session::anonymous(server.address);
