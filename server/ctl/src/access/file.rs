@@ -186,6 +186,18 @@ fn decode_key(text: &str, is_base64: bool) -> Parsed<Vec<u8>> {
     }
 }
 
+/// Besides bytes that are no text, this covers the characters that a JSON export leaves unescaped,
+/// and that YAML then refuses or reads as a line break.
+fn needs_base64(key: &[u8]) -> bool {
+    let is_unsafe = |it| {
+        matches!(
+            it,
+            '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}' | '\u{fffe}' | '\u{ffff}'
+        )
+    };
+    str::from_utf8(key).map_or(true, |it| it.contains(is_unsafe))
+}
+
 fn encode_key(key: &[u8], is_base64: bool) -> String {
     match is_base64 {
         true => STANDARD.encode(key),
@@ -242,7 +254,7 @@ impl Permission {
             ),
         };
         let parts = [key, prefix, from, to];
-        let base64 = parts.iter().flatten().any(|it| str::from_utf8(it).is_err());
+        let base64 = parts.iter().flatten().any(|it| needs_base64(it));
         let [key, prefix, from, to] = parts.map(|it| Some(encode_key(it?, base64)));
         Self {
             access,
@@ -323,7 +335,7 @@ impl Limit {
         };
         match subject {
             Subject::Prefix(prefix) => {
-                limit.base64 = str::from_utf8(prefix).is_err();
+                limit.base64 = needs_base64(prefix);
                 limit.prefix = Some(encode_key(prefix, limit.base64));
             }
             Subject::User(name) => limit.user = Some(name.clone()),

@@ -58,6 +58,36 @@ fn declare(rules: &Rules) -> Declaration {
     Declaration::parse(&yaml, Path::new("")).expect(&yaml)
 }
 
+#[test]
+fn a_json_export_declares_the_same_keys_whatever_their_characters() {
+    let rare = [
+        '\u{2028}',
+        '\u{2029}',
+        '\u{feff}',
+        '\u{fffe}',
+        '\u{ffff}',
+        '\u{10ffff}',
+    ];
+    for character in ('\0'..='\u{ff}').chain(rare) {
+        let key = format!("/a {character} b").into_bytes();
+        let permissions = Permissions::from([(Range::new(&key, b""), Mode::Read)]);
+        let allowance = Allowance {
+            keys: Some(1),
+            ..Allowance::default()
+        };
+        let rules = Rules {
+            is_enabled: false,
+            roles: [("app".to_owned(), permissions)].into(),
+            users: BTreeMap::new(),
+            limits: [(Subject::Prefix(key), allowance)].into(),
+        };
+        let json = serde_json::to_string(&Document::new(&rules, true)).unwrap();
+        let file = Declaration::parse(&json, Path::new("")).expect(&json);
+        assert_eq!(file.roles, Some(rules.roles), "{json}");
+        assert_eq!(file.limits, Some(rules.limits), "{json}");
+    }
+}
+
 /// The keys that a user may read (`false`) and write (`true`).
 fn rights(rules: &Rules, user: &str) -> BTreeSet<(&'static [u8], bool)> {
     let roles = rules.users.get(user).into_iter().flatten();
