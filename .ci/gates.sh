@@ -82,7 +82,7 @@ row instructions release alone @product benches/instructions.{py,txt} -- gate_in
 row greedy release alone @product server/testing benches/{src,greedy} -- gate_greedy
 row move release alone @product $i/{etcd,move,kubernetes} docs/move.md -- gate_move
 row kubernetes_migration release alone @product $i/{kubernetes,etcd,move} -- gate_kubernetes_migration
-row machines_kubeadm release alone @product @pages $t/dist -- gate_machines_kubeadm
+row machines_kubeadm release alone @product $t/dist docs/{kubernetes,move,undo}.md -- gate_machines_kubeadm
 row machines_systemd release alone @product @pages $t/{dist,life} -- gate_machines_systemd
 row machines_systemd_257 release alone @product @pages $t/dist -- gate_machines_systemd_257
 row machines_containers release alone @product $t/dist docs/installation.md -- gate_machines_containers

@@ -174,7 +174,7 @@ class Runs(unittest.TestCase):
         without_rust = {"lint_go", "lint_javascript", "runner", "advisories"}
         edits = {
             "docs/recipes.md": everything | pages | {"manual_examples", "recipes"},
-            "docs/undo.md": everything | pages | {"manual_examples", "console"},
+            "docs/undo.md": everything | pages | {"manual_examples", "console", "machines_kubeadm"},
             "server/tests/interop/patroni/dcs.py": everything | {"runner", "v3_clients"},
             "fuzz/src/lib.rs": everything | compiling | {"lint"},
             "server/src/lib.rs": set(release) - without_rust - simulator,
