@@ -206,7 +206,9 @@ def add_the_relay(node):
 
 def switch_and_switch_back(node):
     def containers():
-        return node.containers("shop"), node.containers("kube-system")[f"kube-apiserver-{NAME}"]
+        # The API server may not count as ready yet, after etcd's restart.
+        server = node.get(f"/api/v1/namespaces/kube-system/pods/kube-apiserver-{NAME}")
+        return node.containers("shop"), server["status"]["containerStatuses"][0]["containerID"]
 
     expected, before = objects(node), containers()
     to_quorate, to_etcd = block("move", "4. Switch, and switch back").splitlines()
