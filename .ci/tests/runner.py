@@ -172,9 +172,10 @@ class Runs(unittest.TestCase):
         compiling = {"format", "test_tiers", "build", "workspace_tests", "rustdoc", "dependencies"}
         simulator = {"mutants_apply", *listed("release", "simulator")}
         without_rust = {"lint_go", "lint_javascript", "runner", "advisories"}
+        kubeadm = {"machines_kubeadm"}
         edits = {
             "docs/recipes.md": everything | pages | {"manual_examples", "recipes"},
-            "docs/undo.md": everything | pages | {"manual_examples", "console", "machines_kubeadm"},
+            "docs/undo.md": everything | pages | {"manual_examples", "console"} | kubeadm,
             "server/tests/interop/patroni/dcs.py": everything | {"runner", "v3_clients"},
             "fuzz/src/lib.rs": everything | compiling | {"lint"},
             "server/src/lib.rs": set(release) - without_rust - simulator,
