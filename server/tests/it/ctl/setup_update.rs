@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 
 use crate::support::files::files;
 use crate::support::harness::Scratch;
-use crate::support::programs::ctl_program;
+use crate::support::programs::{ctl_program, server_program};
 
 const INIT: &str = "ctl init . a=10.0.0.1 b=10.0.0.2 c=10.0.0.3";
 
@@ -257,7 +257,7 @@ END"#;
     let permits = || directory.sh("sed -n 's/ .*touch .*first-start.*//p' .log | xargs");
 
     fails("c true", "--first-start", "cannot log in with: ssh c");
-    fails("c test*", "--first-start", "c has files");
+    fails("c test ! -d*", "--first-start", "c has files");
     fails("c systemctl cat*", "--first-start", "would not read");
     fails("b *", "", "cannot copy the folder of b");
     for arguments in ["typo", "--clear root", "--join ../a"] {
@@ -269,7 +269,76 @@ END"#;
     fails("b install*", "--first-start", "first-start on b");
     directory.sh(INIT);
     fails("", "--first-start", "has had its first start");
+    fails("", "--first-start", "b may lack its permit");
     assert_eq!(permits(), "a b c\n");
+}
+
+#[test]
+fn the_script_acts_only_on_the_right_machine_and_a_usable_file() {
+    // The machine NAME has the configuration `.NAME`. The cluster's responses are in files too.
+    const PROGRAMS: &str = r#"mkdir .bin; touch .log .members .status
+cat >.bin/ssh <<'END'
+#!/bin/sh
+case $2 in
+*'cat /etc/quorate/quorate.yaml') cat .$1 2>/dev/null || true ;;
+*) cat >/dev/null; echo $* >>.log ;;
+esac
+END
+cat >.bin/quoratectl <<'END'
+#!/bin/sh
+case $* in
+*'member list') cat .members ;;
+*status) cat .status ;;
+*'endpoint health') test -s .status ;;
+*) echo $* >>.log ;;
+esac
+END
+# The group of the service need not exist here.
+printf '#!/bin/sh\n' >.bin/tar
+chmod +x .bin/*"#;
+    let (standby, server) = ("ctl cert add . d=10.0.1.1 --standby", server_program());
+    let setup = format!("{INIT}; {standby}; {PROGRAMS}; ln -s '{server}' .bin/quorate");
+    let directory = Directory::after(&setup);
+    let run = |script: &str| directory.sh(&format!(": >.log; PATH=$PWD/.bin:$PATH; {script}"));
+    let logs = |script: &str, call: &str| run(&format!("{script}; grep -e '{call}' .log"));
+    let refuses = |arguments: &str, error: &str| {
+        let output = run(&format!("./deploy.sh {arguments} && exit 1; cat .log"));
+        assert!(output.contains(error), "{arguments}: {output}");
+        assert!(!output.contains("tar -C") && !output.contains("mktemp"));
+    };
+
+    logs("ln -s ../deploy.sh .bin/link; .bin/link", "^c mkdir");
+    directory.prints("cp deploy.sh .bin/copy; ! .bin/copy", "has no folder");
+
+    run(r"printf '\357\273\277' | cat - d/quorate.yaml | sed 's/$/\r/' >.y; mv .y d/quorate.yaml");
+    logs("./deploy.sh --join d", "member add d .*--learner");
+    run("sed s/10.0.1.1/10.0.1.11/ d/quorate.yaml >.d");
+    run("echo '1f, unstarted, , https://10.0.1.11:2380, , true' >.members");
+    for option in ["--join", "--replace"] {
+        let update = "member update 1f --peer-urls https://10.0.1.1:2380";
+        logs(&format!("./deploy.sh {option} d"), update);
+    }
+
+    run("cp b/quorate.yaml .c");
+    for arguments in ["c", "--clear c", "--replace c"] {
+        refuses(arguments, "reaches the machine of b");
+    }
+    for (line, error) in [
+        ("quota-backend-byte: 1", "b/quorate.yaml: unknown key"),
+        ("election-timeout: never", "expected a number"),
+    ] {
+        run(&format!(
+            "cp .c b/quorate.yaml; echo {line} >>b/quorate.yaml"
+        ));
+        refuses("b", error);
+    }
+
+    run("echo 'a  2e  follower' >.status");
+    run("echo '2e, started, a, https://10.0.0.1:2380, , false' >.members");
+    refuses("--clear a", "a is serving");
+    refuses("--replace a", "a is running");
+    let output = run("./deploy.sh --join a; cat .log");
+    assert_eq!(output, "a has joined already.\n");
 }
 
 #[test]

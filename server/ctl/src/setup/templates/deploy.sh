@@ -25,8 +25,9 @@ END
 }
 
 main() {
-    cd -- "$(dirname -- "$0")"
-    local option='' name
+    cd -- "$(dirname -- "$(realpath -- "$0")")"
+    local option='' name files=(*/quorate.yaml)
+    ((${#files[@]})) || fail "$PWD has no folder of a member; keep this script in the directory"
     if [[ ${1:-} == -* ]]; then
         option=$1
         shift
@@ -50,7 +51,8 @@ copy_all() {
     local name files=(*/quorate.yaml)
     (($#)) || set -- "${files[@]%/*}"
     for name; do
-        copy "$name" || report "cannot copy the folder of $name"
+        (check_file "$name" && check_machine "$name" && copy "$name") ||
+            report "cannot copy the folder of $name"
     done
     if [ -e backup/env ] && ! diff -r backup /etc/quorate-backup &>/dev/null; then
         copy_backup || report "cannot copy the folder of the backup, or restart it"
@@ -60,7 +62,10 @@ copy_all() {
 # With a permit, an empty member forms a new cluster. So that this cannot happen again after the
 # data is lost, each permit is marked as used here before it reaches its machine.
 first_start() {
-    local name permits=(*/first-start)
+    local name marker permits=(*/first-start)
+    for marker in */first-start.unconfirmed; do
+        report_unconfirmed "${marker%/*}"
+    done
     set -- "${permits[@]%/*}"
     (($#)) || fail "this cluster has had its first start. If it is down, run: quoratectl doctor"
     for name; do
@@ -68,11 +73,15 @@ first_start() {
         copy "$name"
     done
     for name; do
+        touch "$name/first-start.unconfirmed"
         mv "$name/first-start" "$name/first-start.used"
         sync "$name"
-        on "$name" 'install -d -o quorate -g quorate -m 700 /var/lib/quorate &&
-            touch /var/lib/quorate/first-start && systemctl enable --now --no-block quorate' ||
-            report "create /var/lib/quorate/first-start on $name, and enable and start its service"
+        if on "$name" 'install -d -o quorate -g quorate -m 700 /var/lib/quorate &&
+            touch /var/lib/quorate/first-start && systemctl enable --now --no-block quorate'; then
+            rm "$name/first-start.unconfirmed"
+        else
+            report_unconfirmed "$name"
+        fi
     done
     ((status == 0)) || return 0
     for name; do
@@ -80,34 +89,67 @@ first_start() {
     done
 }
 
+report_unconfirmed() {
+    report "$1 may lack its permit. If the cluster has never run, create \
+/var/lib/quorate/first-start on $1, and enable and start its service"
+}
+
 join_all() {
     local name urls flags
     for name; do
         urls=$(peer_urls "$name")
-        flags=(--peer-urls "$urls")
-        ! is_standby "$name" || flags+=(--learner)
-        prepare "$name"
-        copy "$name"
-        is_registered "$urls" || ctl member add "$name" "${flags[@]}"
-        start "$name"
-        is_standby "$name" || await_promotion "$name"
+        if is_listed ", started, $name, $urls, " && has_role "$name" leader follower learner; then
+            echo "$name has joined already."
+        else
+            flags=(--peer-urls "$urls")
+            ! is_standby "$name" || flags+=(--learner)
+            prepare "$name"
+            register "$name" "$urls" add "$name" "${flags[@]}"
+            copy "$name"
+            start "$name"
+        fi
+        # A new voter is a learner until it has caught up.
+        until is_standby "$name" || has_role "$name" leader follower; do
+            sleep 1
+        done
     done
 }
 
 replace() {
     local urls
     urls=$(peer_urls "$1")
+    ! has_role "$1" leader follower learner ||
+        fail "$1 is running. Stop it to replace it, or run $0 without an option to copy the folders"
     prepare "$1"
     # This comes first because it refuses a healthy member, which the revocation would cut off.
-    is_registered "$urls" || ctl member replace "$1" --peer-urls "$urls"
+    register "$1" "$urls" replace "$1" --peer-urls "$urls"
     quoratectl cert revoke . "$1"
     copy "$1"
     copy_all
     start "$1"
 }
 
+# register NAME URLS ARGUMENT...: runs `member` with these arguments, unless an earlier run has
+# added the member. If that run had other URLs, which are still on the machine, it corrects them.
+register() {
+    local earlier id output
+    ! is_listed ", unstarted, , $2, " || return 0
+    earlier=$(deployed "$1" | setting initial-advertise-peer-urls)
+    id=$(ctl member list | awk -F ', ' -v urls="$earlier" '$2 == "unstarted" && $4 == urls {
+        print $1 }')
+    [ -z "$id" ] || set -- "$1" "$2" update "$id" --peer-urls "$2"
+    # It would advise settings that the member's folder already has.
+    output=$(ctl member "${@:3}" 2>&1) || fail "${output#Error: }"
+}
+
 clear_all() {
-    local name
+    local name urls
+    for name; do
+        check_machine "$name"
+        urls=$(setting advertise-client-urls <"$name/quorate.yaml")
+        ! ctl --endpoints "$urls" endpoint health &>/dev/null ||
+            fail "$name is serving. To clear it anyway, first run: ssh $name systemctl stop quorate"
+    done
     for name; do
         # shellcheck disable=SC2016 # The member's shell expands the variable.
         on "$name" 'systemctl stop quorate && old=$(mktemp -d /var/lib/quorate.XXXX) &&
@@ -120,6 +162,8 @@ clear_all() {
 # Installs the package if that is needed, and checks that the machine can take a new member.
 prepare() {
     on "$1" true || fail "cannot log in with: ssh $1"
+    check_file "$1"
+    check_machine "$1"
     if ! on "$1" 'command -v quorate' >/dev/null; then
         ((${#packages[@]} == 1)) ||
             fail "install quorate on $1, or run this in a directory with exactly one quorate_*.deb"
@@ -133,8 +177,31 @@ prepare() {
         fail "$1 has files in /var/lib/quorate. Only if no cluster needs them, run: $0 --clear $1"
 }
 
+# A member would refuse such a file only at its next restart. The dry run's other reasons are
+# skipped, because they can concern this machine.
+check_file() {
+    local reasons
+    reasons=$(quorate --config-file /dev/stdin --dry-run <"$1/quorate.yaml" 2>&1) || true
+    reasons=$(grep -E '^reason: (/dev/stdin: |--[^ ]*: expected )' <<<"$reasons") || return 0
+    reasons=${reasons//reason: /}
+    fail "$1 would not start: ${reasons//\/dev\/stdin/$1/quorate.yaml}"
+}
+
+# A wrong entry in ~/.ssh/config must not give one member the keys of another.
+check_machine() {
+    local found
+    found=$(deployed "$1" | setting name) || return 0
+    [[ -z $found || $found == "$(setting name <"$1/quorate.yaml")" ]] ||
+        fail "ssh $1 reaches the machine of $found. To reuse it, delete its /etc/quorate"
+}
+
+# Prints the configuration that is on a member's machine, if any.
+deployed() {
+    on "$1" 'test ! -e /etc/quorate/quorate.yaml || cat /etc/quorate/quorate.yaml'
+}
+
 copy() {
-    tar -C "$1" -c --exclude first-start --owner root --group quorate --mode g+rX . |
+    tar -C "$1" -c --exclude 'first-start*' --owner root --group quorate --mode g+rX . |
         ssh "$1" 'mkdir -p /etc/quorate && tar -C /etc/quorate -xm --overwrite'
 }
 
@@ -149,32 +216,40 @@ start() {
     on "$1" 'systemctl enable --now quorate' || fail "$1 has failed to start"
 }
 
-# A new voter is a learner until it has caught up. `status` also fails because of other members.
-await_promotion() {
-    until { ctl status || true; } | tr -s ' ' | cut -d ' ' -f 1,3 |
-        grep -xF -e "$1 follower" -e "$1 leader" >/dev/null; do
-        sleep 1
-    done
+# has_role NAME ROLE...: `status` also fails because of other members.
+has_role() {
+    local role
+    role=$({ ctl status 2>/dev/null || true; } | awk -v name="$1" '$1 == name { print $3 }')
+    [[ " ${*:2} " == *" ${role:-none} "* ]]
 }
 
-# Whether an interrupted run has already added a member with these URLs.
-is_registered() {
-    ctl member list | grep -F ", unstarted, , $1, " >/dev/null
+is_listed() {
+    ctl member list | grep -F "$1" >/dev/null
 }
 
 is_standby() {
-    grep -q '^# A standby:' "$1/quorate.yaml"
+    ascii <"$1/quorate.yaml" | grep '^# A standby:' >/dev/null
 }
 
 peer_urls() {
-    sed -n 's/^initial-advertise-peer-urls:\([^#]*\).*/\1/p' "$1/quorate.yaml" |
-        tr -d "][ \"'\r" | grep . ||
+    setting initial-advertise-peer-urls <"$1/quorate.yaml" | grep . ||
         fail "$1/quorate.yaml needs initial-advertise-peer-urls, with its value on the same line"
+}
+
+# setting KEY: prints its value in the configuration on standard input.
+setting() {
+    ascii | sed -n "s/^$1:\([^#]*\).*/\1/p" | tr -d "][ \"'" | tail -n 1
+}
+
+# Drops what an editor may have added: a byte order mark, UTF-16's zeros, and carriage returns.
+ascii() {
+    LC_ALL=C tr -d '\000\r\200-\377'
 }
 
 # shellcheck source=/dev/null
 ctl() (
     [ ! -e root/env ] || . root/env
+    unset {ETCD,QUORATE}CTL_{WRITE_OUT,JSON}
     quoratectl --api v3 "$@"
 )
 
