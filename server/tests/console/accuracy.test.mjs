@@ -61,6 +61,7 @@ scenario('Space lists every limit, with the counts of all members', async ({ mem
   await ui.open('space?dir=/other/');
   const full = limits.getByRole('row', { name: 'prefix /full/' });
   await becomes(() => full.locator('[data-key=Refused]').textContent(), '1');
+  await members[0].v3('auth/user/add', { name: 'batch', options: { no_password: true } });
   for (const [kind, name] of [['Prefix', '/slow/'], ['User', 'batch']]) {
     await ui.button('New limit').click();
     await ui.field('Applies to').selectOption(kind);

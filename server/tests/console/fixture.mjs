@@ -77,6 +77,17 @@ function controls(page, first) {
 /** Text that must stay text, and that is special in URLs. */
 export const MARKUP = '<img src=x onerror=alert(1)><b>"\'&amp;#?%41';
 
+/** Lets the next write reach the member, and hides its response from the page. */
+export async function loseResponse(page, url = '**/kv/txn') {
+  let isLost = false;
+  await page.route(url, async route => {
+    if (isLost || route.request().method() === 'GET') return route.fallback();
+    isLost = true;
+    await route.fetch();
+    await route.abort();
+  });
+}
+
 /** Waits until `read` returns `expected`. */
 export const becomes = (read, expected) =>
   eventually(async () => assert.deepEqual(await read(), expected));

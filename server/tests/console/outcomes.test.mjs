@@ -5,11 +5,7 @@ import { execFileSync } from 'node:child_process';
 import { dirname } from 'node:path';
 import { enableAuth, signIn } from './accounts.mjs';
 import { SLOW_ELECTIONS, base64, binary, eventually, leaderOf } from './cluster.mjs';
-import { assertValue, becomes, scenario } from './fixture.mjs';
-
-/** Lets the next transaction reach the member, and hides its response from the page. */
-const loseResponse = page =>
-  page.route('**/kv/txn', route => route.fetch().then(() => route.abort()), { times: 1 });
+import { assertValue, becomes, loseResponse, scenario } from './fixture.mjs';
 
 scenario('a request that was sent cannot be discarded', async ({ page, db, ui }) => {
   async function cancelDuringStall(submit, outcome) {
@@ -80,7 +76,9 @@ scenario('a save whose response was lost is no conflict with itself', async ({ p
   await ui.choose('Save');
   await ui.sees('The change may still take effect', ui.dialog);
   await ui.field('Value').fill('third');
-  await ui.submit('Save');
+  await ui.choose('Save');
+  await ui.sees('An earlier attempt for /key had taken effect', ui.dialog);
+  await ui.submit('Close');
   await assertValue(db, '/key', 'third');
 
   // A proxy sends the request twice, and the page sees only the second response.

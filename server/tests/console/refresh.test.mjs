@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { enableAuth } from './accounts.mjs';
-import { eventually } from './cluster.mjs';
+import { base64, eventually } from './cluster.mjs';
 import { becomes, scenario } from './fixture.mjs';
 
 const PHONE = { viewport: { width: 390, height: 740 }, hasTouch: true };
@@ -32,6 +32,13 @@ async function assertUndisturbed({ control, scroller, changing }) {
   assert.deepEqual(await position(), before);
   assert.ok(await focused.evaluate(it => it === document.activeElement), 'the focus was lost');
 }
+
+/** Waits until `control` has the focus, and is not scrolled out of sight. */
+const assertFocused = control => becomes(() => control.evaluate(it => {
+  const { x, y, width, height } = it.getBoundingClientRect();
+  const isInSight = it.contains(document.elementFromPoint(x + width / 2, y + height / 2));
+  return { hasFocus: it === document.activeElement, isInSight };
+}), { hasFocus: true, isInSight: true });
 
 scenario('Load and Cluster keep focus and scroll under traffic', async ({ page, db, ui }) => {
   await db.limit('/app/', { keys: 1_000_000, callsPerSecond: 1000 });
@@ -96,6 +103,54 @@ scenario('values, lists and the feed keep focus and scroll under traffic', async
   await db.fill('/flood/', 300);
   await ui.sees('/flood/000299');
   assert.ok(await event.evaluate(it => it === document.activeElement));
+});
+
+scenario('the focus moves from a removed limit to its neighbor', async ({ db, ui }) => {
+  const rule = prefix => ui.region('Limits').getByRole('row', { name: prefix });
+  const control = (prefix, name) => rule(prefix).getByRole('button', { name });
+  for (const prefix of ['/a/', '/b/', '/c/']) await db.limit(prefix, { keys: 10 });
+  await ui.open('load');
+  await control('/b/', 'Remove').press('Enter');
+  await ui.submit('Remove');
+  await assertFocused(control('/c/', 'Edit'));
+
+  // The row disappears while its dialog is open.
+  const row = await rule('/c/').elementHandle();
+  await control('/c/', 'Remove').press('Enter');
+  await fetch(`${db.url}/admin/limits?prefix=${base64('/c/')}`, { method: 'DELETE' });
+  await becomes(() => row.evaluate(it => it.isConnected), false);
+  await ui.submit('Remove');
+  await assertFocused(control('/a/', 'Edit'));
+
+  await control('/a/', 'Remove').press('Enter');
+  await ui.submit('Remove');
+  await assertFocused(ui.button('New limit'));
+});
+
+scenario('a list and the tree follow the focused row to another page', async ({ db, ui }) => {
+  const names = (prefix, count) => Array.from({ length: count }, (_, at) => prefix + (100 + at));
+  const addUsers = users =>
+    db.many('auth/user/add', users.map(name => ({ name, options: { no_password: true } })));
+  await addUsers(names('u', 90));
+  await ui.open('users');
+  await ui.item('u170').focus();
+  await addUsers(names('a', 40));
+  await ui.sees('101–130 of 130');
+  await assertFocused(ui.item('u170'));
+  await ui.button('Previous').press('Enter');
+  await assertFocused(ui.button('Next'));
+
+  await db.fill('/big/', 90);
+  await ui.open('keys?key=/big/000000');
+  await ui.row('000060').focus();
+  await db.fill('/big/000030-', 120);
+  await ui.row('First page').waitFor();
+  await assertFocused(ui.row('000060'));
+
+  // New keys push the directory of the focused row off its page.
+  await db.fill('/a', 120);
+  await becomes(() => ui.row('First page').count(), 2);
+  await assertFocused(ui.row('000060'));
 });
 
 scenario('a phone shows all tabs and limits, and marks cut tables', async ({ page, db, ui }) => {

@@ -64,3 +64,24 @@ scenario('sets, edits and removes a limit', async ({ page, db, ui }) => {
   await press('Remove', ui.dialog);
   await ui.region('Limits').getByRole('table').waitFor({ state: 'detached' });
 });
+
+scenario('asks before it limits a user that does not exist', async ({ db, ui }) => {
+  async function enter(user) {
+    await ui.button('New limit').click();
+    await ui.field('Applies to').selectOption('User');
+    await ui.field('Name').fill(user);
+    await ui.field('Calls/s').fill('5');
+  }
+  await db.v3('auth/user/add', { name: 'app', options: { no_password: true } });
+  await ui.open('load');
+  for (const [user, shown] of [[MARKUP, MARKUP], ['app ', 'app\\x20']]) {
+    await enter(user);
+    await ui.choose('Save');
+    await ui.sees(`There is no user ${shown}.`, ui.dialog);
+    await ui.assertContained();
+    await ui.submit('Save anyway');
+  }
+  await enter('app');
+  await ui.submit('Save');
+  assert.equal((await db.limits()).length, 3);
+});

@@ -48,6 +48,13 @@ export class Unconfirmed extends Error {
 }
 
 /**
+ * What an unconfirmed write did, as found out by a later one that succeeded.
+ * @typedef {object} EarlierAttempt
+ * @property {string} name The key or the rule that it was for.
+ * @property {'replaced' | 'remains' | 'unknown'} outcome The first two mean that it was applied.
+ */
+
+/**
  * Awaits a write. Any failure other than `Unconfirmed` means that nothing was written.
  * @template T @param {Promise<T>} request
  */

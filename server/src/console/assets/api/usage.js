@@ -36,7 +36,8 @@ export const setLimit = (subject, limits) =>
   outcomeOf(call('limits', subject, { method: 'PUT', body: JSON.stringify(limits) }));
 
 /** A rule that is already gone counts as removed. @param {Subject} subject */
-export const removeLimit = subject =>
-  outcomeOf(call('limits', subject, { method: 'DELETE' })).catch(error => {
+export async function removeLimit(subject) {
+  await outcomeOf(call('limits', subject, { method: 'DELETE' })).catch(error => {
     if (!hasReason(error, /there is no rule/)) throw error;
   });
+}

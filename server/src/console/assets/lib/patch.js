@@ -4,6 +4,9 @@
 
 /** @import { Child } from './dom.js' */
 
+/** Without text fields, which would open a phone's keyboard. */
+const CONTROLS = 'a[href], button, summary, [tabindex]';
+
 /** @type {WeakSet<Node>} */
 const retainedNodes = new WeakSet();
 
@@ -42,6 +45,31 @@ export function patch(parent, ...children) {
   }));
 }
 
+/**
+ * Returns a function to call after a change that may remove the focused element. If the focus is
+ * lost, it goes to the nearest control that remains, so that the keyboard keeps its place.
+ */
+export function rememberFocus() {
+  /** Nearest first. @type {Element[]} */
+  let neighbors = [];
+  for (let it = document.activeElement; it?.parentElement && it !== document.body;) {
+    const siblings = [...it.parentElement.children];
+    const at = siblings.indexOf(it);
+    neighbors = neighbors.concat(siblings.slice(at), siblings.slice(0, at).reverse());
+    it = it.parentElement;
+  }
+  return () => {
+    for (const neighbor of neighbors.filter(it => it.isConnected)) {
+      for (const control of [neighbor, ...neighbor.querySelectorAll(CONTROLS)]) {
+        if (document.activeElement !== document.body) return;
+        if (control instanceof HTMLElement && control.matches(CONTROLS)) {
+          control.focus({ preventScroll: true });
+        }
+      }
+    }
+  };
+}
+
 /** Nodes with the same identity are paired in order. @param {Node} node */
 function identity(node) {
   if (!(node instanceof HTMLElement)) return node.nodeName;
@@ -74,7 +102,10 @@ function copy(from, to) {
  */
 function arrange(parent, children) {
   const wanted = new Set(children);
-  for (const child of [...parent.childNodes]) if (!wanted.has(child)) child.remove();
+  const removed = [...parent.childNodes].filter(child => !wanted.has(child));
+  const losesFocus = removed.some(child => child.contains(document.activeElement));
+  const restoreFocus = losesFocus ? rememberFocus() : undefined;
+  for (const child of removed) child.remove();
   /** @type {Node | null} */
   let next = parent.firstChild;
   for (const child of children) {
@@ -82,4 +113,5 @@ function arrange(parent, children) {
     if (child === next || hasFocus) next = child.nextSibling;
     else parent.insertBefore(child, next);
   }
+  restoreFocus?.();
 }

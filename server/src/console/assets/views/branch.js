@@ -38,15 +38,25 @@ export class Branch {
     return new Branch(start => search(query, start, signal), matcher(query));
   }
 
-  /** Loads the last page in `starts`. Of overlapping loads, the latest wins. */
-  async load(starts = this.starts) {
+  /**
+   * Loads the last page in `starts`. Of overlapping loads, the latest wins.
+   * @param {() => string | undefined} keep An entry to follow if new ones push it off the page.
+   */
+  async load(starts = this.starts, keep = () => undefined) {
     const load = ++this.#loads;
     this.isStale = false;
     this.isLoading = true;
-    const outcome = await this.#fetchPage(starts[starts.length - 1]).then(
-      page => ({ page, starts, error: '' }),
-      error => ({ error: message(error), isStale: true }));
+    const outcome = await this.#fetch(starts, keep)
+      .catch(error => ({ error: message(error), isStale: true }));
     if (load === this.#loads) Object.assign(this, outcome, { isLoading: false });
+  }
+
+  /** @param {string[]} starts @param {() => string | undefined} keep */
+  async #fetch(starts, keep) {
+    const page = await this.#fetchPage(starts[starts.length - 1]);
+    const key = keep();
+    if (!key || !page.next || key < page.next) return { page, starts, error: '' };
+    return { page: await this.#fetchPage(key), starts: ['', key], skippedTo: key, error: '' };
   }
 
   /** Moves to a page that covers `key`. @param {string} key */

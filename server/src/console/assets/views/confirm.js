@@ -2,7 +2,7 @@
 // conflict it shows the new state and asks again.
 
 import { Conflict, KeyWriter, get, read, remove, removePrefix } from '../api/kv.js';
-import { removeDirectory, shadowedBy } from '../api/v2.js';
+import { keyTtl, removeDirectory, shadowedBy } from '../api/v2.js';
 import { keyLabel } from '../lib/bytes.js';
 import { fill, h, notice } from '../lib/dom.js';
 import { message, plural } from '../lib/format.js';
@@ -62,7 +62,7 @@ export async function confirmDeleteDirectory(prefix) {
 export async function confirmRestore(old) {
   let current = await get(old.key);
   const hidden = current ? undefined : await shadowedBy(old.key);
-  const [preview, writer] = [h('div', 'stack'), new KeyWriter()];
+  const [preview, writer] = [h('div', 'stack'), new KeyWriter(keyTtl)];
   const render = () => fill(preview,
     diffBlock(current?.value ?? '', old.value),
     h('p', 'muted', current

@@ -7,15 +7,18 @@
 import { Unconfirmed } from '../api/gateway.js';
 import { button, fill, h, notice } from '../lib/dom.js';
 import { message } from '../lib/format.js';
+import { rememberFocus } from '../lib/patch.js';
 
+/** @import { EarlierAttempt } from '../api/gateway.js' */
 /** @import { Child } from '../lib/dom.js' */
 /**
  * @typedef {object} DialogOptions
  * @property {string} title
  * @property {Child[]} body
  * @property {string} action The label of the submit button.
- * @property {(submit: HTMLButtonElement, canceled: AbortSignal) => Promise<false | void>}
- *   [onSubmit] The dialog stays open if this throws or returns false.
+ * @property {(submit: HTMLButtonElement, canceled: AbortSignal) =>
+ *   Promise<false | void | EarlierAttempt[]>} [onSubmit] The dialog stays open if this throws or
+ *   returns false. It reports the earlier attempts that this returns.
  * @property {string} [success] Reported if the user has tried to cancel a request that succeeds.
  * @property {() => boolean} [isDirty] Whether closing would lose input.
  * @property {boolean} [isDangerous]
@@ -26,6 +29,13 @@ import { message } from '../lib/format.js';
 
 /** A new question can be confirmed once the user has not tried to submit for this long. */
 const READING_MS = 1000;
+
+/** @type {Record<EarlierAttempt['outcome'], string>} */
+const EARLIER_OUTCOMES = {
+  replaced: 'had taken effect. This one has replaced it.',
+  remains: 'took effect too, and has not been undone.',
+  unknown: 'may have taken effect, or may still do so. Check it afterwards.',
+};
 
 /** The open dialogs. @type {Set<Dialog>} */
 const shown = new Set();
@@ -92,7 +102,8 @@ class Dialog {
       if (this.#request || this.#options.isDirty?.()) event.preventDefault();
     };
     // The key that has submitted the dialog below may be pressed again.
-    if ([...shown].some(it => it.#request)) this.#waitForReading();
+    if ([...shown].some(it => it.#request || it.#isUnconfirmed)) this.#waitForReading();
+    const restoreFocus = rememberFocus();
     shown.add(this);
     addEventListener('beforeunload', keepPage);
     document.body.append(element);
@@ -104,6 +115,8 @@ class Dialog {
     removeEventListener('beforeunload', keepPage);
     element.remove();
     shown.delete(this);
+    // A refresh may have removed the button that opened the dialog.
+    restoreFocus();
     return element.returnValue === 'submitted';
   }
 
@@ -127,20 +140,25 @@ class Dialog {
     const { signal } = this.#request = new AbortController();
     this.#setReady(false);
     fill(this.#status);
-    let isDone = false;
+    /** @type {false | void | EarlierAttempt[]} */
+    let result = false;
+    const reminder = this.#isUnconfirmed && notice('warn',
+      'An earlier attempt was not confirmed, and may have taken effect.');
     try {
-      isDone = await onSubmit?.(this.#submit, signal) !== false;
-      fill(this.#status);
+      result = await onSubmit?.(this.#submit, signal);
+      fill(this.#status, result === false && reminder);
     } catch (error) {
       this.#isUnconfirmed ||= error instanceof Unconfirmed;
-      fill(this.#status, notice('bad', message(error)));
+      fill(this.#status, notice('bad', message(error)), reminder);
     }
     this.#request = undefined;
-    if (!isDone) return this.#waitForReading();
-    if (signal.aborted && success) {
+    if (result === false) return this.#waitForReading();
+    const earlier = (result ?? []).map(({ name, outcome }) => h('p', {},
+      'An earlier attempt for ', h('code', {}, name), ` ${EARLIER_OUTCOMES[outcome]}`));
+    if (success && (signal.aborted || earlier.length)) {
       await openDialog({
-        title: 'It was too late to cancel', body: [h('p', {}, success)],
-        action: 'Close', isReport: true,
+        title: signal.aborted ? 'It was too late to cancel' : 'Saved after an unconfirmed attempt',
+        body: [h('p', {}, success), ...earlier], action: 'Close', isReport: true,
       });
     }
     this.#element.close('submitted');

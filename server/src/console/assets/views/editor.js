@@ -1,8 +1,9 @@
 // The dialog that creates or edits a key. After a conflict it keeps the input and shows what
 // saving again would overwrite.
 
+import { Unconfirmed } from '../api/gateway.js';
 import { Conflict, KeyWriter } from '../api/kv.js';
-import { shadowedBy } from '../api/v2.js';
+import { keyTtl, shadowedBy } from '../api/v2.js';
 import { parseAmount } from '../lib/amount.js';
 import { FORMATS, detectFormat, isBinary, isLossless } from '../lib/bytes.js';
 import { field, fill, h, notice } from '../lib/dom.js';
@@ -20,7 +21,7 @@ export async function openEditor(initialKey, original) {
   if (original && isBinary(original.value) && !await confirmBinary(original.value)) return false;
   const name = nameInput(initialKey);
   name.input.readOnly = original !== undefined;
-  const writer = new KeyWriter();
+  const writer = new KeyWriter(keyTtl);
   const value = valueInput(original?.value ?? '');
   value.text.autofocus = original !== undefined;
   const expiry = expiryInput(original !== undefined);
@@ -43,17 +44,22 @@ export async function openEditor(initialKey, original) {
     const [key, bytes, lifetime] = [name.read(), value.read(), expiry.read()];
     if (!expected && !await confirmShadowing(key)) return false;
     try {
-      await writer.put(key, bytes, expected, lifetime);
+      const earlier = await writer.put(key, bytes, expected, lifetime);
       location.hash = link('keys', key);
+      return earlier;
     } catch (error) {
+      // The notice of an earlier conflict says that nothing was saved.
+      if (error instanceof Unconfirmed) fill(conflict);
       if (!(error instanceof Conflict)) throw error;
       if (!original) throw new Error('This key already exists.', { cause: error });
       expected = error.current;
       submit.textContent = expected ? 'Overwrite' : 'Create again';
+      const outcome = writer.hasUnconfirmed
+        ? 'This attempt changed nothing.' : 'Your text has not been saved.';
       const advice = expected
-        ? 'Your text has not been saved. Overwriting would make these changes:'
-        : 'Your text has not been saved. The key’s former TTL or lease no longer applies.';
-      const alert = notice('bad', h('strong', {}, error.message), ` ${advice}`);
+        ? 'Overwriting would make these changes:'
+        : 'The key’s former TTL or lease no longer applies.';
+      const alert = notice('bad', h('strong', {}, error.message), ` ${outcome} ${advice}`);
       fill(conflict, alert, preview);
       renderPreview();
       // The differences of structured values are rendered asynchronously.

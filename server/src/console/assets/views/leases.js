@@ -9,6 +9,7 @@ import { duration, number } from '../lib/format.js';
 import { keyed, patch, retained } from '../lib/patch.js';
 import { prefixRange } from '../lib/ranges.js';
 import { Countdowns } from './countdown.js';
+import { link } from '../lib/route.js';
 import { listView } from './list.js';
 import { pager } from './pager.js';
 import { nameLink, panel, row, table } from './panel.js';
@@ -61,7 +62,8 @@ export function leasesView(signal) {
     const pages = pager(PAGE_KEYS, renderKeys);
     const list = retained(table(['Key'], rows));
     function renderKeys() {
-      patch(rows, ...pages.page(keys).map(key => keyed(key, row(nameLink('keys', key)))));
+      const shown = pages.page(keys, { list: rows, href: key => link('keys', key) });
+      patch(rows, ...shown.map(key => keyed(key, row(nameLink('keys', key)))));
       list.hidden = !keys.length;
     }
 

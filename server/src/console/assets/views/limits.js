@@ -1,9 +1,11 @@
 // The rules of `quoratectl limit` beside their use, and the dialogs that edit them.
 
 import { access } from '../api/access.js';
+import { Unconfirmed } from '../api/gateway.js';
 import { readLimits, removeLimit, setLimit } from '../api/usage.js';
+import { Accounts } from '../api/users.js';
 import { exactSize, parseAmount } from '../lib/amount.js';
-import { toText, unescapeBytes } from '../lib/bytes.js';
+import { fromText, fullLabel, toText, unescapeBytes } from '../lib/bytes.js';
 import { badge, button, field, h } from '../lib/dom.js';
 import { number, size } from '../lib/format.js';
 import { keyed } from '../lib/patch.js';
@@ -11,10 +13,12 @@ import { ask, openDialog } from './dialog.js';
 import { nameInput } from './name.js';
 import { row, table } from './panel.js';
 
+/** @import { EarlierAttempt } from '../api/gateway.js' */
 /** @import { Limit, LimitField, LimitUse, MemberLoad, Subject } from '../api/types.js' */
 /** @import { Bytes } from '../lib/bytes.js' */
 /** @typedef {{title: string, name: LimitField, use: LimitUse, kind: 'count' | 'size'}} Column */
 /** @typedef {Map<Column, number | null>} Changes `null` lifts a limit. */
+/** @typedef {{subject: Subject, changes: Changes, before?: Limit}} Attempt */
 
 /** @type {Column[]} */
 const COLUMNS = [
@@ -73,6 +77,17 @@ const toSubject = (isUser, name) => (isUser ? { user: toText(name) } : { prefix:
 /** @param {Limit} rule */
 const subjectOf = ({ prefix = '', user }) => toSubject(!!user, unescapeBytes(user ?? prefix));
 
+/** @param {Subject} subject */
+const subjectName = subject => ('user' in subject
+  ? `user ${fullLabel(fromText(subject.user))}` : `prefix ${fullLabel(atob(subject.prefix))}`);
+
+/** @param {Subject} a @param {Subject} b */
+const isSameSubject = (a, b) => JSON.stringify(a) === JSON.stringify(b);
+
+/** @param {Subject} subject */
+const readRule = async subject =>
+  (await readLimits()).find(it => isSameSubject(subjectOf(it), subject));
+
 /** @param {Limit} rule @param {Column} column */
 function cell(rule, { name, use, kind }) {
   const [limit, used, format] = [rule[name], rule[use], kind === 'size' ? size : number];
@@ -105,6 +120,7 @@ function editLimit(rule, prefix) {
   };
   kind.dispatchEvent(new Event('change'));
   const edited = () => inputs.filter(it => !it.disabled && it.value !== it.defaultValue);
+  const writer = new LimitWriter(rule);
 
   async function onSubmit() {
     const subject = rule ? subjectOf(rule) : toSubject(kind.value === 'user', name.read());
@@ -114,9 +130,7 @@ function editLimit(rule, prefix) {
       const isLifted = ['', 'none'].includes(input.value.trim());
       return [column, isLifted ? null : parseAmount(column.title, input.value, column.kind)];
     }));
-    if (!rule && !await confirmNew(subject, changes)) return false;
-    const limits = [...changes].map(([column, value]) => [column.name, value]);
-    await setLimit(subject, Object.fromEntries(limits));
+    return writer.save(subject, changes);
   }
 
   return openDialog({
@@ -134,18 +148,94 @@ function editLimit(rule, prefix) {
   });
 }
 
-/**
- * Asks if a new rule would change an existing one, or has a prefix that was meant as a pattern.
- * @param {Subject} subject @param {Changes} changes
- */
-async function confirmNew(subject, changes) {
-  const id = JSON.stringify(subject);
-  const existing = (await readLimits()).find(it => JSON.stringify(subjectOf(it)) === id);
-  if (!existing) {
-    return !('prefix' in subject && atob(subject.prefix).includes('*'))
+/** Makes the attempts of one dialog to save a rule. */
+class LimitWriter {
+  /** The attempts that may have been applied. @type {Attempt[]} */
+  #unconfirmed = [];
+  #rule;
+
+  /** @param {Limit | undefined} rule The rule that is edited; undefined for a new one. */
+  constructor(rule) {
+    this.#rule = rule;
+  }
+
+  /**
+   * Returns false if the user declines a question, or else what the unconfirmed attempts did, as
+   * far as that differs from this one.
+   * @param {Subject} subject @param {Changes} edits The fields that the user has changed.
+   */
+  async save(subject, edits) {
+    const attempts = this.#unconfirmed.filter(it => isSameSubject(it.subject, subject));
+    const current = this.#rule && !attempts.length ? this.#rule : await readRule(subject);
+    const before = attempts.length ? attempts[0].before : current;
+    // A field that is back at its initial text must undo what an earlier attempt sent for it.
+    /** @type {Changes} */
+    const changes = new Map(edits);
+    for (const column of attempts.flatMap(it => [...it.changes.keys()])) {
+      if (!changes.has(column)) changes.set(column, before?.[column.name] ?? null);
+    }
+    const isOwn = attempts.some(it => isResultOf(it, current));
+    if (!this.#rule && current && (before || !isOwn)) {
+      if (!await confirmChange(current, changes)) return false;
+    } else if (!this.#rule && !attempts.length && !await confirmSubject(subject)) {
+      return false;
+    }
+    const attempt = { subject, changes, before };
+    await this.#send(attempt);
+    const earlier = await this.#otherAttempts(subject);
+    if (isOwn && !isResultOf(attempt, current)) {
+      earlier.push({ name: subjectName(subject), outcome: 'replaced' });
+    }
+    return earlier;
+  }
+
+  /** @param {Attempt} attempt */
+  async #send(attempt) {
+    const limits = [...attempt.changes].map(([column, value]) => [column.name, value]);
+    try {
+      await setLimit(attempt.subject, Object.fromEntries(limits));
+    } catch (error) {
+      if (error instanceof Unconfirmed) this.#unconfirmed.push(attempt);
+      throw error;
+    }
+  }
+
+  /** @param {Subject} saved @returns {Promise<EarlierAttempt[]>} */
+  #otherAttempts(saved) {
+    const others = this.#unconfirmed.filter(it => !isSameSubject(it.subject, saved));
+    const byName = Map.groupBy(others, it => subjectName(it.subject));
+    return Promise.all([...byName].map(async ([name, attempts]) => {
+      const rule = await readRule(attempts[0].subject).catch(() => undefined);
+      const remains = rule && attempts.some(it => isResultOf(it, rule));
+      return { name, outcome: remains ? 'remains' : 'unknown' };
+    }));
+  }
+}
+
+/** @param {Attempt} attempt @param {Limit | undefined} rule */
+const isResultOf = ({ changes, before }, rule) => COLUMNS.every(column => {
+  const expected = changes.has(column) ? changes.get(column) : before?.[column.name];
+  return (rule?.[column.name] ?? null) === (expected ?? null);
+});
+
+/** Asks if a new rule may not apply to what the user has in mind. @param {Subject} subject */
+async function confirmSubject(subject) {
+  if ('prefix' in subject) {
+    return !atob(subject.prefix).includes('*')
       || ask('Use * as an ordinary character?', 'Save anyway',
         h('p', {}, 'A prefix is not a pattern. To limit the keys below /app/, enter /app/.'));
   }
+  return await new Accounts().rolesOf(subject.user) !== undefined
+    || ask('Limit a user that does not exist?', 'Save anyway',
+      h('p', {}, 'There is no ', h('code', {}, subjectName(subject)), '. The limit will apply to ',
+        'a client certificate with exactly this name, or to such a user once it is added.'));
+}
+
+/**
+ * Asks before a new rule changes an existing one.
+ * @param {Limit} existing @param {Changes} changes
+ */
+function confirmChange(existing, changes) {
   const rows = COLUMNS.filter(it => existing[it.name] !== null || changes.has(it)).map(column => {
     const [now, changed] = [existing[column.name], changes.get(column)];
     const values = [now, changed === undefined ? now : changed];

@@ -59,9 +59,13 @@ export function listView({ title, filter, empty, hint, load, details }, signal) 
     scroller.scrollTop = 0;
   });
 
+  /** @param {Item} item */
+  const hrefOf = ({ target }) => link(view, target.key, target.isDirectory);
+
   function render() {
-    patch(list, ...pages.page(items ?? []).map(({ target, name, detail, status }) => {
-      const href = link(view, target.key, target.isDirectory);
+    patch(list, ...pages.page(items ?? [], { list, href: hrefOf }).map(item => {
+      const { name, detail, status } = item;
+      const href = hrefOf(item);
       const anchor = h('a', { href },
         h('span', 'name', keyLabel(name)), status?.(), detail && h('span', 'name muted', detail));
       return keyed(href, h('li', { ariaCurrent: href === selected ? 'true' : null }, anchor));

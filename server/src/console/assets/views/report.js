@@ -33,7 +33,7 @@ export function showReport(writes, outcomes, skipped, plan) {
   /** @param {Step[]} steps @param {string} reason */
   const because = (steps, reason) => steps.map(({ key }) => ({ key, reason }));
   const missing = [
-    ...failed.map(([{ key }, outcome]) => ({ key, reason: REASONS[outcome] })),
+    ...failed.map(([step, outcome]) => ({ key: step.key, reason: failure(step, outcome) })),
     ...because(rest.filter(it => it.isUnconfirmed), 'Its write was sent, and may take effect.'),
     ...because(rest.filter(it => !it.isUnconfirmed), 'The undo stopped before writing it.'),
     ...because(skipped, 'Its lease or TTL had ended.'),
@@ -59,6 +59,12 @@ export function showReport(writes, outcomes, skipped, plan) {
     ],
     action: 'Close', isReport: true, isWide: missing.length > 0,
   });
+}
+
+/** @param {Step} step @param {Outcome} outcome */
+function failure({ isUnconfirmed }, outcome) {
+  if (!isUnconfirmed || outcome === 'lost') return REASONS[outcome];
+  return `${REASONS[outcome]} An unconfirmed write may have restored it before that.`;
 }
 
 /** @param {Plan} plan */

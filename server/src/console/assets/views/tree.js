@@ -56,12 +56,28 @@ export class Tree {
     this.#list.onkeydown = event => this.#onKey(event);
     this.#wake = repeat(async () => {
       for (const branch of this.#shown) {
-        if (branch.isStale && !branch.isLoading) await branch.load();
+        if (branch.isStale && !branch.isLoading) await this.#refresh(branch);
       }
       this.#render();
     }, POLL_MS, signal);
     repeat(() => this.#results || this.reload(), POLL_MS, signal);
     this.#wakeSizes = repeat(() => this.#loadSizes(), POLL_MS, signal);
+  }
+
+  /** Reloads a branch, and stays with the focused row. @param {Branch} branch */
+  async #refresh(branch) {
+    const { starts } = branch;
+    await branch.load(starts, () => this.#focusedEntry(branch)?.key);
+    if (branch.starts === starts || !this.#focusedEntry(branch)) return;
+    this.#render();
+    this.#elements.get(this.#focused)?.scrollIntoView({ block: 'nearest' });
+  }
+
+  /** The entry whose row has the focus, or is a directory above that row. @param {Branch} branch */
+  #focusedEntry(branch) {
+    if (!this.#list.contains(document.activeElement)) return undefined;
+    const key = this.#rows.find(row => row.id === this.#focused)?.entry?.key;
+    return branch.page?.entries.find(it => (it.kv ? key === it.key : key?.startsWith(it.key)));
   }
 
   async #loadSizes() {

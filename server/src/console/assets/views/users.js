@@ -7,6 +7,7 @@ import { badge, button, emptyState, h } from '../lib/dom.js';
 import { number } from '../lib/format.js';
 import { patch, retained } from '../lib/patch.js';
 import { UNBOUNDED, keyRange, prefixRange } from '../lib/ranges.js';
+import { link } from '../lib/route.js';
 import { listView } from './list.js';
 import { pager } from './pager.js';
 import { nameLink, panel, row, table } from './panel.js';
@@ -107,7 +108,8 @@ function roleDetails(accounts, name, signal) {
     if (!access.isRoot) return;
     const all = await accounts.users();
     const candidates = all.slice(0, checked);
-    const members = pages.page(await accounts.usersWith(role, candidates, signal));
+    const members = pages.page(await accounts.usersWith(role, candidates, signal),
+      { list: names, href: user => link('users', fromText(user)) });
     patch(names, ...members.map(user => nameLink('users', fromText(user))),
       !members.length && h('span', 'muted', 'None'));
     patch(progress, `Checked ${number(candidates.length)} of ${number(all.length)} users.`);
