@@ -192,7 +192,8 @@ check_machine() {
     local found
     found=$(deployed "$1" | setting name) || return 0
     [[ -z $found || $found == "$(setting name <"$1/quorate.yaml")" ]] ||
-        fail "ssh $1 reaches the machine of $found. To reuse it, delete its /etc/quorate"
+        fail "ssh $1 reaches the machine of $found; correct ~/.ssh/config. Only if no cluster \
+lists $found any more, delete /etc/quorate there to reuse the machine"
 }
 
 # Prints the configuration that is on a member's machine, if any.
