@@ -5,7 +5,7 @@
 name: quorate
 
 x-member: &member
-  image: ${QUORATE_IMAGE:-localhost/quorate:0.6.0}
+  image: ${QUORATE_IMAGE:-localhost/quorate:0.7.0}
   restart: unless-stopped
   healthcheck:
     # The image has no shell, so this must be a list that starts with CMD.
