@@ -17,11 +17,11 @@ row lint_scripts landing static @all -- gate_lint_scripts
 row lint_go landing static '*.go' -- gate_lint_go
 row lint_javascript landing static '*.js' '*.mjs' '*.ts' '*.json' -- gate_lint_javascript
 row manual landing static @all -- gate_manual
-row runner landing static .ci $t docs/contributing.md -- python3 .ci/tests/runner.py
+row runner landing static .ci $t CONTRIBUTING.md -- python3 .ci/tests/runner.py
 
 row build landing build @rust -- gate_build
 row tests quick tests @all -- gate_tests
-row workspace_tests landing tests @rust fuzz sim docs/{embedding,test-server}.md -- gate_workspace_tests
+row workspace_tests landing tests @rust fuzz sim docs/embedding.md -- gate_workspace_tests
 row simulator_tests quick simulator @engine -- cargo test --locked --test runs
 row sweep landing simulator @engine -- gate_sweep
 row lint quick checks @rust -- gate_lint
@@ -43,7 +43,7 @@ row dependencies release checks @rust deny.toml -- gate_dependencies
 row advisories release checks Cargo.lock deny.toml -- gate_advisories
 row oldest_rust release checks @product @engine -- gate_oldest_rust
 
-row life release servers @product @pages $t/life $t/dist/sandbox.py -- gate_life
+row life release servers @product docs $t/life $t/dist/sandbox.py -- gate_life
 row dist release servers @product $t/dist $i/kubernetes -- gate_dist
 row file_faults release servers @product $t/faults/files -- gate_file_faults
 row process_faults_full release servers @product @engine -- gate_process_faults_full
@@ -65,7 +65,7 @@ row etcd_import release servers @product $i/etcd -- gate_etcd_import
 row published_clients release servers @product $t/clients -- gate_published_clients
 row discovery release servers @product $t/domains -- gate_discovery
 row manual_examples release servers @product $t/tour docs README.md -- gate_manual_examples
-row recipes release servers @product $i/recipes docs/{clients,recipes}.md -- gate_recipes
+row recipes release servers @product $i/recipes docs/clients.md -- gate_recipes
 row v3_import release servers @product $i/{etcd,kubernetes} -- gate_v3_import
 row continuous_backup release servers @product @it -- gate_continuous_backup
 row certificate_chains release servers @product $i/etcd/chains -- gate_certificate_chains
@@ -82,12 +82,12 @@ row instructions release alone @product benches/instructions.{py,txt} -- gate_in
 row greedy release alone @product server/testing benches/{src,greedy} -- gate_greedy
 row move release alone @product $i/{etcd,move,kubernetes} docs/move.md -- gate_move
 row kubernetes_migration release alone @product $i/{kubernetes,etcd,move} -- gate_kubernetes_migration
-row machines_kubeadm release alone @product $t/dist docs/{kubernetes,move,undo}.md -- gate_machines_kubeadm
-row machines_systemd release alone @product @pages $t/{dist,life} -- gate_machines_systemd
-row machines_systemd_257 release alone @product @pages $t/dist -- gate_machines_systemd_257
+row machines_kubeadm release alone @product $t/dist docs/{kubernetes,move,backup}.md -- gate_machines_kubeadm
+row machines_systemd release alone @product docs $t/{dist,life} -- gate_machines_systemd
+row machines_systemd_257 release alone @product docs $t/dist -- gate_machines_systemd_257
 row machines_containers release alone @product $t/dist docs/installation.md -- gate_machines_containers
-row machines_docker release alone @product $t/dist docs/{installation,test-server}.md -- gate_machines_docker
-row machines_kubelet release alone @product @pages $t/dist $i/kubernetes -- gate_machines_kubelet
+row machines_docker release alone @product $t/dist docs/{installation,embedding}.md -- gate_machines_docker
+row machines_kubelet release alone @product docs $t/dist $i/kubernetes -- gate_machines_kubelet
 row rehearsal release alone @all -- gate_rehearsal
 
 row coverage tool alone @engine .ci/coverage.py -- gate_coverage

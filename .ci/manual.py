@@ -28,9 +28,7 @@ LINK = re.compile(
 HEADING = re.compile(rf"{FENCE}|^#+ +(?P<title>.+)|<a id=\"(?P<id>[^\"]+)\"", re.MULTILINE)
 EXTERNAL = re.compile(r"[a-z][a-z0-9+.-]*:")
 # A page's path in a comment, message, alert or chart value.
-MENTION = r"\bdocs/[a-z0-9-]+\.md(#[a-z0-9_-]+)?"
-# Pages that only point to their successor, because a release names them: here, the chart of 0.1.1.
-MOVED = {"docs/continuous-backup.md"}
+MENTION = r"\b(docs/[a-z0-9-]+|ARCHITECTURE|CONTRIBUTING|([a-z]+/)+(README|FORMATS))\.md(#[a-z0-9_-]+)?"
 
 
 def git(*arguments: str) -> list[str]:
@@ -88,10 +86,8 @@ def check_sources() -> Iterator[str]:
             yield f"{location}: {path} does not exist"
         elif anchor and path.endswith(".md") and anchor not in github_anchors(path):
             yield f"{location}: {path} has no #{anchor}"
-        elif path in MOVED and location.partition(":")[0] in pages:
-            yield f"{location}: {path} has moved, and is not in the site"
     indexes = {"docs/README.md", "docs/SUMMARY.md"}
-    manual = {page for page in pages if page.startswith("docs/")} - indexes - MOVED
+    manual = {page for page in pages if page.startswith("docs/")} - indexes
     for index in sorted(indexes):
         listed = {resolve(index, url)[0] for _, url in links(index)}
         yield from (f"{index}: {page} is not listed" for page in sorted(manual - listed))

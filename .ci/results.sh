@@ -20,8 +20,6 @@ list_input() {
     @rust) list_input @product && list_files '*.rs' ;;
     @engine) list_files .cargo '*Cargo.toml' Cargo.lock core runtime/storage sim ;;
     @it) list_files server/{tests/it,testing} ;;
-    # The pages whose commands an operator runs.
-    @pages) list_files docs ':!docs/'{architecture,benchmarks,contributing,simulation,testing}'*' ;;
     @runbooks)
         mapfile -t pages < <(grep -oP '"\K[\w-]+(?=(\.md)?")' server/src/console/runbooks.rs |
             sed 's,.*,docs/&.md,')

@@ -69,7 +69,7 @@ class Table(unittest.TestCase):
         self.assertCountEqual(named, defined)
 
     def test_every_tool_is_documented(self):
-        manual = (ROOT / "docs/contributing.md").read_text()
+        manual = (ROOT / "CONTRIBUTING.md").read_text()
         tools = manual.split("# Tools\n")[1].split("\n#")[0]
         self.assertEqual([it for it in listed("tool") if f"`{it}`" not in tools], [])
 
@@ -101,9 +101,9 @@ class Runs(unittest.TestCase):
         shutil.copytree(ROOT / ".ci", self.root / ".ci")
         self.append(".ci/gates.sh", FAKE_GATES)
         self.append(".gitignore", "/target")
-        for name in ["core/src/lib.rs", "server/src/lib.rs", "docs/recipes.md", "target/ran"]:
+        for name in ["core/src/lib.rs", "server/src/lib.rs", "docs/clients.md", "target/ran"]:
             self.append(name, "")
-        self.append("server/src/console/runbooks.rs", '"undo.md",')
+        self.append("server/src/console/runbooks.rs", '"backup.md",')
         for program, script in [("rustc", "echo 1.0"), ("cargo", "echo cargo >>target/ran")]:
             self.append(f"target/bin/{program}", f"#!/bin/sh\n{script}").chmod(0o755)
         self.environment = {
@@ -174,8 +174,8 @@ class Runs(unittest.TestCase):
         without_rust = {"lint_go", "lint_javascript", "runner", "advisories"}
         kubeadm = {"machines_kubeadm"}
         edits = {
-            "docs/recipes.md": everything | pages | {"manual_examples", "recipes"},
-            "docs/undo.md": everything | pages | {"manual_examples", "console"} | kubeadm,
+            "docs/clients.md": everything | pages | {"manual_examples", "recipes"},
+            "docs/backup.md": everything | pages | {"manual_examples", "console"} | kubeadm,
             "server/tests/interop/patroni/dcs.py": everything | {"runner", "v3_clients"},
             "fuzz/src/lib.rs": everything | compiling | {"lint"},
             "server/src/lib.rs": set(release) - without_rust - simulator,

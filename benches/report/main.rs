@@ -1,4 +1,4 @@
-//! Measures quorate beside etcd, and regenerates the tables and charts of docs/benchmarks.md.
+//! Measures quorate beside etcd, and regenerates the tables and charts of benches/README.md.
 //!
 //! Each section starts its own servers and is saved as soon as it ends. A section that fails leaves
 //! its part of the page unchanged, and the others still run.

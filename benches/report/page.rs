@@ -1,4 +1,4 @@
-//! Formats Markdown, and replaces the generated blocks of the page (docs/benchmarks.md).
+//! Formats Markdown, and replaces the generated blocks of the page (benches/README.md).
 
 use std::ops::Range;
 use std::{fs, io};

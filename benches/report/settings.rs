@@ -78,7 +78,7 @@ pub(crate) struct Settings {
     #[arg(long, default_value = "benchmark", value_name = "PROGRAM")]
     pub(crate) etcd_benchmark: PathBuf,
     /// The page to update; charts go into a directory of the same name
-    #[arg(long, default_value = "docs/benchmarks.md")]
+    #[arg(long, default_value = "benches/README.md")]
     pub(crate) page: PathBuf,
     /// Runs of each workload on each server
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]

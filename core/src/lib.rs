@@ -77,7 +77,7 @@
 //! * Replicated state, including expiry, history floors and request IDs, is a function of the log.
 //! * Peer messages and disk contents cannot cause a panic. Internal invariants are asserted.
 //!
-//! Comments name faults and properties by ID (D11, R3); docs/simulation.md says where they are.
+//! Comments name faults and properties by ID (D11, R3); sim/README.md says where they are.
 //!
 //! # Map
 //!

@@ -87,7 +87,7 @@ groups:
         annotations:
           check: "links"
           advice: "repairPeerLink"
-          runbook_url: docs/clustering.md#network-requirements
+          runbook_url: docs/membership.md#network-requirements
           summary: "{{ $labels.instance }} has lost {{ $value | humanizePercentage }} of its packets to {{ $labels.peer }}"
           description: "Writes slow down, and elections follow if it gets worse. Check the link, its bandwidth, and net.core.rmem_max on that peer."
 
@@ -196,7 +196,7 @@ groups:
         annotations:
           check: "memory"
           advice: "correctSettings"
-          runbook_url: docs/limits.md#sizing-memory
+          runbook_url: docs/guarantees.md#sizing-memory
           summary: "With its data, {{ $labels.instance }} can need {{ $value | humanizePercentage }} of its memory"
           description: "Heavy writes or a snapshot transfer may get it killed. Give it more memory, or delete keys."
 
@@ -231,7 +231,7 @@ groups:
         annotations:
           check: "errors"
           advice: "readLog"
-          runbook_url: docs/operations.md#disk-errors-and-corruption
+          runbook_url: docs/incidents.md#corruption
           summary: "{{ $value | humanize }} checkpoints have failed on {{ $labels.instance }}"
           description: "No data is lost, but the WAL grows until a checkpoint succeeds. See the member's log for the cause."
 
@@ -417,7 +417,7 @@ groups:
           severity: warning
         annotations:
           check: "{{ $labels.check }}"
-          runbook_url: docs/quoratectl.md#checking-a-cluster
+          runbook_url: docs/troubleshooting.md#what-doctor-checks
           summary: "The check {{ $labels.check }} fails on {{ $labels.instance }}"
           description: "`quoratectl doctor` prints the cause and the fix."
 

@@ -1,7 +1,7 @@
 //! A deterministic simulator for quorate clusters.
 //!
 //! It runs the production replica, WAL and codecs on simulated disks, clocks and networks, injects
-//! faults, and checks the guarantees after every step. `docs/simulation.md` describes the command
+//! faults, and checks the guarantees after every step. `sim/README.md` describes the command
 //! line, the faults and the properties.
 //!
 //! ```

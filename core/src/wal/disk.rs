@@ -7,7 +7,7 @@ use super::files::{FileError, Files};
 
 /// Wraps [`Files`] and makes the first failure permanent. After a failed write or sync it is
 /// unknown what is durable, and a retried sync may falsely report success (fault D11 in
-/// docs/simulation.md). Only a lack of space may be retried, and never after a sync.
+/// sim/README.md). Only a lack of space may be retried, and never after a sync.
 #[derive(Debug)]
 pub(super) struct Disk<F> {
     pub(super) files: F,

@@ -1,4 +1,4 @@
-//! Writes and reads backup files as streams. docs/storage-formats.md describes the layout.
+//! Writes and reads backup files as streams. runtime/storage/FORMATS.md describes the layout.
 //!
 //! A file is `MAGIC`, a version, a frame with the [`Header`], one frame per [`Record`], an empty
 //! frame, padding, and a SHA-256 of all that. A frame is a 32-bit little-endian length followed by

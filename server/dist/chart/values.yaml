@@ -1,4 +1,4 @@
-# The manual page for this chart is docs/helm.md.
+# The manual page for this chart is docs/kubernetes.md#helm-chart.
 
 # These replace "quorate" in the name RELEASE-quorate, or the whole name. Changing either in an
 # existing release starts a new, empty cluster.

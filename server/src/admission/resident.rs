@@ -50,7 +50,7 @@ impl Resident {
     /// The most memory that the process should need with a client budget of `budget` bytes: twice
     /// its data, `WORKING_BYTES` and the budget (at least 64 MiB), plus a quarter. A proxy counts
     /// only the budget. The result is at most 95% of the memory limit. See
-    /// docs/limits.md#eviction.
+    /// docs/guarantees.md#eviction.
     pub(super) fn needed_max(&self, budget: usize) -> usize {
         let data = (self.node.as_ref()).map_or(0, |it| 2 * it.live_bytes() + WORKING_BYTES);
         let needed = (data + (budget as u64).max(64 << 20)) / 4 * 5;

@@ -11,20 +11,16 @@ macro_rules! pages {
 /// Paths below `/ui`, with their contents.
 pub(crate) const PAGES: &[(&str, &str)] = pages![
     "backup.md",
-    "clustering.md",
     "configuration.md",
+    "guarantees.md",
     "incidents.md",
-    "limits.md",
-    "load.md",
     "membership.md",
     "move.md",
     "operations.md",
     "production.md",
     "quoratectl.md",
-    "releases.md",
     "security.md",
     "standby.md",
-    "starting.md",
     "troubleshooting.md",
-    "undo.md",
+    "upgrade.md",
 ];

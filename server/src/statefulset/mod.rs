@@ -264,7 +264,7 @@ impl Pod {
             {
                 return Err(format!(
                     "the volume claim {claim} may hold an earlier cluster; scale up to include \
-                     it and recover its data (see docs/helm.md), or delete it"
+                     it and recover its data (see docs/kubernetes.md), or delete it"
                 ));
             }
             Ok(next)

@@ -53,7 +53,7 @@ def a_volume_at_etcds_place_outlives_its_container(guest):
 def an_application_runs_its_tests(guest):
     test = "curl --fail http://$(ETCDCTL_ENDPOINTS)/v2/keys/tested -X PUT -d value=passed"
     guest.sh(f"printf 'test:\\n\\t%s\\n' '{test}' >Makefile")
-    script = manual("test-server", "In a container")
+    script = manual("embedding", "In a container")
     registered = next(word for word in script.split() if word.startswith("registry."))
     output = guest.sh(f"docker tag {IMAGE} {registered}\n{script}")
     assert '"value":"passed"' in output, output

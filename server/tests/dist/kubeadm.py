@@ -127,7 +127,7 @@ def undo_a_deleted_namespace(node):
     node.wait("the deletion", lambda: "shop" not in node.kubectl("get", "namespaces"))
     equal(objects(node), {})
     stop, history, _, undo, start = (
-        manual("undo", "Restore Kubernetes objects", index) for index in range(5)
+        manual("backup", "Restore Kubernetes objects", index) for index in range(5)
     )
     deletion = re.search(r"(\d+) +update", node.sh(connected(history)))[1]
     undo = connected(undo.replace("91376", str(int(deletion) - 1)))

@@ -125,7 +125,7 @@ class Site(Release):
     def install(self):
         """Installs the chart, unless an earlier case has. Returns the members."""
         if not self.tls:
-            install, *commands = manual("helm", "Helm chart").splitlines()
+            install, *commands = manual("kubernetes", "Helm chart").splitlines()
             self.sh(f"{install} --set flags.election-timeout=10000,flags.heartbeat-interval=1000")
             self.start_writers()
             self.settle(3)
@@ -140,7 +140,7 @@ class Site(Release):
 
 def upgrade_and_roll_back(site):
     members, tag = site.install(), f"{site.version}-next"
-    upgrade, _, status, logs = manual("helm", "Upgrade").splitlines()
+    upgrade, _, status, logs = manual("kubernetes", "Upgrade").splitlines()
     site.sh(upgrade.replace("TAG --wait", tag))
     both = re.compile("(?s)(?=.*another revision).*(waiting for|replacing) the pod")
     site.wait("the rollout pods' logs", lambda: both.match(site.sh(logs, succeeds=None)))
@@ -163,7 +163,7 @@ def delete_a_pod(site):
 
 def delete_a_volume(site):
     members = site.install()
-    site.sh(manual("helm", "Scale and replace members").splitlines()[-1])
+    site.sh(manual("kubernetes", "Scale and replace members").splitlines()[-1])
     equal(kept(members, site.settle(3, gone=[members["quorate-1"]])), [0, 2])
 
 

@@ -20,7 +20,7 @@ def the_page_of_the_last_release(arguments):
     with machines(arguments.tree, files) as (_, shell):
         follow(shell, "production", *SETUP, docs=arguments.source / "docs")
         perform(shell, Step("rm quorate_old.deb && mv new/quorate_new.deb .", None, {}))
-        follow(shell, "releases", "Upgrade")
+        follow(shell, "upgrade", "Upgrade")
         shell.has_past = True
         perform(shell, Step("quoratectl cert update cluster && ./deploy", None, {}))
         follow(shell, "production", "Check")

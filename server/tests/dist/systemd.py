@@ -267,7 +267,7 @@ def upgrade_the_tarball(machine):
 
 def swap_from_etcd_server(machine):
     def swap(step):
-        machine.follow("migrating-from-etcd", "Swap on Debian", step)
+        machine.follow("move", "Swap on Debian", step)
 
     machine.reset("new")
     machine.sh("""
@@ -276,7 +276,7 @@ def swap_from_etcd_server(machine):
     """)
     put("etcd")
     machine.sh("mkdir -p /var/lib/quorate/wal")
-    machine.sh(OPERATOR + manual("migrating-from-etcd", "Swap on Debian"), succeeds=False)
+    machine.sh(OPERATOR + manual("move", "Swap on Debian"), succeeds=False)
     machine.sh("systemctl is-active etcd; rmdir /var/lib/quorate/wal")
     swap(0)
     put("abandoned")

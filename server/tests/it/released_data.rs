@@ -124,7 +124,7 @@ async fn check_emergency(release: &str) {
     }
 }
 
-/// Releases are named by their commits, which docs/releases.md lists. The directories of b0e18c17
+/// Releases are named by their commits, which docs/upgrade.md lists. The directories of b0e18c17
 /// have been through a purge.
 async fn check_every_release(ending: &str) {
     let releases = [

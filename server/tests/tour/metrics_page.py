@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generates the list of metrics in docs/metrics.md from running programs.
+"""Generates the list of metrics in docs/admin-api.md from running programs.
 
 metrics_page.py PROGRAM            fails if the list is stale
 metrics_page.py PROGRAM --write    updates the list
@@ -31,7 +31,7 @@ from launcher import (
 )
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = ROOT / "docs/metrics.md"
+PAGE = ROOT / "docs/admin-api.md"
 MARKER = "<!-- server/tests/tour/metrics_page.py generates the rest of this page. -->\n"
 
 # The types and labels of the families that only a fault or a snapshot transfer creates. Their help
@@ -167,7 +167,7 @@ def main() -> None:
         PAGE.write_text(new)
     elif new != old:
         sys.stdout.writelines(difflib.unified_diff(old.splitlines(True), new.splitlines(True), n=0))
-        sys.exit(f"docs/metrics.md is stale; run {sys.argv[0]} {sys.argv[1]} --write")
+        sys.exit(f"docs/admin-api.md is stale; run {sys.argv[0]} {sys.argv[1]} --write")
 
 
 if __name__ == "__main__":

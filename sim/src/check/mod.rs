@@ -1,4 +1,4 @@
-//! Checkers for the properties in `promises.txt`. `docs/simulation.md` explains each family.
+//! Checkers for the properties in `promises.txt`. `sim/README.md` explains each family.
 //!
 //! | Folder | Promise |
 //! |---|---|

@@ -1,5 +1,5 @@
 //! Tests that recovery of the write-ahead log survives or detects corruption: flipped bits, bad
-//! sectors, and truncated, misdirected or lost writes. `docs/simulation.md` defines the fault IDs.
+//! sectors, and truncated, misdirected or lost writes. `sim/README.md` defines the fault IDs.
 
 use std::ops::Range;
 

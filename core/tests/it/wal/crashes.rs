@@ -1,5 +1,5 @@
 //! Tests the write-ahead log under a power loss at any file operation, and on full disks.
-//! `docs/simulation.md` defines the fault IDs.
+//! `sim/README.md` defines the fault IDs.
 //!
 //! `fail_after(n)` makes the disk fail after `n` more changes, and `crash` drops the unsynced data
 //! that its closure does not keep.

@@ -1,5 +1,5 @@
 //! Tests of the write-ahead log. They compare it with a model, also under the disk faults that
-//! docs/simulation.md lists as D1 to D14.
+//! sim/README.md lists as D1 to D14.
 
 mod corruption;
 mod crashes;

@@ -17,7 +17,7 @@ pub(super) fn check(survey: &Survey) -> impl Iterator<Item = Finding> {
                            history for it";
                 Advice::RelieveLimit
                     .with(fix)
-                    .see("docs/quoratectl.md#stuck-clients")
+                    .see("docs/troubleshooting.md#stuck-clients")
             }
             Cause::Certificate => Advice::ReplaceCertificate.with("give that client a new one"),
             Cause::Untrusted | Cause::Denied | Cause::Revoked => return None,

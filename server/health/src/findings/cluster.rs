@@ -99,7 +99,7 @@ fn old_cluster(survey: &Survey) -> Option<Finding> {
 
 fn upgrade_from_older() -> Fix {
     let fix = format!("for a quorate before 0.6.0: {UPGRADE_ADVICE}");
-    (Advice::Upgrade.with(fix)).see("docs/releases.md#from-a-release-before-060")
+    (Advice::Upgrade.with(fix)).see("docs/upgrade.md#from-a-release-before-060")
 }
 
 fn stop_one_cluster() -> Fix {

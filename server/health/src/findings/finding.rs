@@ -47,9 +47,9 @@ advice! {
     RestartMajority => "docs/incidents.md#a-lost-majority",
     RegainMajority => "docs/incidents.md#no-leader",
     Wait => "docs/troubleshooting.md#warnings-of-a-running-member",
-    AllowUdp => "docs/clustering.md#network-requirements",
+    AllowUdp => "docs/membership.md#network-requirements",
     RepairPeerLink => "docs/troubleshooting.md#members-do-not-connect",
-    Upgrade => "docs/releases.md#cluster-formats",
+    Upgrade => "docs/upgrade.md#cluster-formats",
     ReplaceDiverged => "docs/operations.md#compare-state-hashes",
     StopOneCluster => "docs/incidents.md#two-clusters",
     ForceSurvivor => "docs/incidents.md#from-a-survivor",
@@ -66,7 +66,7 @@ advice! {
     RepairBackup => "docs/backup.md#failures-and-gaps",
     CorrectSettings => "docs/configuration.md",
     ReadLog => "docs/troubleshooting.md#logged-errors",
-    RelieveLimit => "docs/limits.md",
+    RelieveLimit => "docs/guarantees.md#limits",
     SteadyLeadership => "docs/incidents.md#frequent-elections",
 }
 

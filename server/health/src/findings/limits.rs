@@ -80,7 +80,7 @@ fn blocking_rate(report: &Report, rule: &RuleUse, refused_by_rates: f64) -> Opti
         let fix = "raise it with `quoratectl limit set`, or correct the client";
         let fix = Advice::RelieveLimit
             .with(fix)
-            .see("docs/load.md#limit-a-prefix-or-a-user");
+            .see("docs/operations.md#limit-a-prefix-or-a-user");
         Finding::warning("refusals", cause, fix).about(&report.member)
     })
 }

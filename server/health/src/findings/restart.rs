@@ -6,7 +6,7 @@ use super::finding::{Advice, Finding, Severity};
 use super::survey::{Member, Survey};
 use crate::status::{Obstacle, ObstacleKind};
 
-const RUNBOOK: &str = "docs/quoratectl.md#the-next-restart";
+const RUNBOOK: &str = "docs/troubleshooting.md#the-next-restart";
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();

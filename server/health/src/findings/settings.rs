@@ -25,7 +25,9 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         Finding::warning(
             "settings",
             cause,
-            Advice::CorrectSettings.with(fix).see("docs/load.md#quotas"),
+            Advice::CorrectSettings
+                .with(fix)
+                .see("docs/operations.md#quotas"),
         )
     }));
     let differences = [
@@ -73,7 +75,7 @@ pub fn advertised_urls(survey: &Survey, members: &[Member]) -> Vec<Finding> {
         let fix = "correct its --advertise-client-urls, which clients use to find the members";
         let fix = Advice::CorrectSettings
             .with(fix)
-            .see("docs/clustering.md#network-requirements");
+            .see("docs/membership.md#network-requirements");
         let cause = format!("{name} advertises {urls}, {problem}");
         Finding::warning("settings", cause, fix).about(member)
     });
@@ -103,7 +105,9 @@ fn request_limits(survey: &Survey) -> Option<Finding> {
     })?;
     let cause = format!("some members refuse requests that others accept: {limits}");
     let fix = "give all members the same --max-request-bytes and --max-txn-ops";
-    let fix = Advice::CorrectSettings.with(fix).see("docs/limits.md");
+    let fix = Advice::CorrectSettings
+        .with(fix)
+        .see("docs/guarantees.md#limits");
     Some(Finding::warning("settings", cause, fix))
 }
 

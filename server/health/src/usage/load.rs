@@ -63,7 +63,7 @@ pub struct Summary {
 /// are the period's peak. Names are escaped as in [`Entry`](super::Entry).
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-#[expect(missing_docs, reason = "docs/load.md describes the columns")]
+#[expect(missing_docs, reason = "docs/operations.md describes the columns")]
 pub struct Row {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,

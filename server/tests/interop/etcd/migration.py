@@ -215,7 +215,7 @@ def values(cluster):
 
 
 def the_manual_keeps_the_revision_from_falling(server, etcd, _):
-    manual = (HERE / "../../../../docs/migrating-from-etcd.md").read_text()
+    manual = (HERE / "../../../../docs/move.md").read_text()
     section = manual.partition("### Return to etcd's old data")[2].partition("\n#")[0]
     flags = re.search(r"--bump-revision N --mark-compacted", section)[0]
     with Cluster(etcd, 1) as cluster:

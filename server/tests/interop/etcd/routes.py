@@ -1,4 +1,4 @@
-"""The routes between etcd and quorate, as docs/migrating-from-etcd.md describes them."""
+"""The routes between etcd and quorate, as docs/move.md describes them."""
 
 import contextlib
 from pathlib import Path

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the runbook of docs/undo.md with kube-apiserver and kube-controller-manager.
+"""Runs the runbook of docs/backup.md with kube-apiserver and kube-controller-manager.
 
 Each trial deletes a chain of owners that ends in volume claims, and restores it. There are no
 nodes, so the Pods stay pending.

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Lints the code of docs/recipes.md, runs it under faults, and checks its promises.
+"""Lints the code of docs/clients.md, runs it under faults, and checks its promises.
 
 It also runs the Node.js program of docs/clients.md. Needs tc, go with etcd's client 3.5 in GOPATH,
 node with etcd3 in NODE_PATH, python-etcd3, ruff and mypy.
@@ -49,7 +49,7 @@ LEASE_SECONDS = 30
 
 def extract(language, separator):
     """Returns the first program, and the recipes."""
-    page = (DOCS / "recipes.md").read_text()
+    page = (DOCS / "clients.md").read_text()
     first, *rest = re.findall(rf"(?s)```{language}\n(.*?)```", page)
     return first, separator.join(rest)
 

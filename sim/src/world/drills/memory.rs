@@ -24,7 +24,7 @@ static ALLOCATOR: MetricAlloc<MiMalloc> = MetricAlloc::new(MiMalloc);
 const SCALE: usize = 128;
 const TOTAL_BYTES: usize = (512 << 20) / SCALE;
 
-/// The defaults that `docs/limits.md` gives for that memory.
+/// The defaults that `docs/guarantees.md` gives for that memory.
 const QUOTA_BYTES: usize = (153 << 20) / SCALE;
 const CLIENT_BYTES: usize = (128 << 20) / SCALE;
 

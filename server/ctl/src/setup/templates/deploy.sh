@@ -108,10 +108,17 @@ join_all() {
             copy "$name"
             start "$name"
         fi
-        # A new voter is a learner until it has caught up.
-        until is_standby "$name" || has_role "$name" leader follower; do
-            sleep 1
-        done
+        is_standby "$name" || await_promotion "$name"
+    done
+}
+
+# A new voter is a learner until it has caught up. It serves already, so little is left of that.
+await_promotion() {
+    local deadline=$((SECONDS + 300))
+    until has_role "$1" leader follower; do
+        ((SECONDS < deadline)) ||
+            fail "$1 is no voter after five minutes. Run quoratectl doctor, then this command again"
+        sleep 1
     done
 }
 

@@ -128,7 +128,7 @@ pub(super) const SIGNALS: &[Signal] = &[
         delay: Some("5m"),
         level: Warning,
         check: "links",
-        runbook: "docs/clustering.md#network-requirements",
+        runbook: "docs/membership.md#network-requirements",
         summary: "{instance} has lost {percent} of its packets to {peer}",
         description: "Writes slow down, and elections follow if it gets worse. Check the link, \
             its bandwidth, and net.core.rmem_max on that peer.",
@@ -247,7 +247,7 @@ pub(super) const SIGNALS: &[Signal] = &[
         delay: Some("5m"),
         level: Warning,
         check: "memory",
-        runbook: "docs/limits.md#sizing-memory",
+        runbook: "docs/guarantees.md#sizing-memory",
         summary: "With its data, {instance} can need {percent} of its memory",
         description: "Heavy writes or a snapshot transfer may get it killed. Give it more memory, \
             or delete keys.",
@@ -288,7 +288,7 @@ pub(super) const SIGNALS: &[Signal] = &[
         delay: None,
         level: Warning,
         check: "errors",
-        runbook: "docs/operations.md#disk-errors-and-corruption",
+        runbook: "docs/incidents.md#corruption",
         summary: "{count} checkpoints have failed on {instance}",
         description: "No data is lost, but the WAL grows until a checkpoint succeeds. See the \
             member's log for the cause.",
@@ -552,7 +552,7 @@ pub(super) const SIGNALS: &[Signal] = &[
         delay: Some("15m"),
         level: Warning,
         check: "{check}",
-        runbook: "docs/quoratectl.md#checking-a-cluster",
+        runbook: "docs/troubleshooting.md#what-doctor-checks",
         summary: "The check {check} fails on {instance}",
         description: "`quoratectl doctor` prints the cause and the fix.",
     },

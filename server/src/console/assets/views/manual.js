@@ -8,13 +8,14 @@ import { row, table } from './panel.js';
 
 const BLOCK = new RegExp([
   /^ *```.*\n(?<code>[^]*?)^ *```/,
-  /^<details><summary>(?<summary>.*)<\/summary>(?<hidden>[^]*?)<\/details>/,
   /^<!--[^]*?-->|^<a id=.*/,
   /^(?<level>#+) (?<title>.+)/,
   /(?<rows>(?:^ *\|.*\n)+)/,
   /^ *(?<marker>- |\d+\. )?(?<prose>.+(?:\n(?! *(?:- |\d+\. |```|\|)).+)*)/,
 ].map(it => it.source).join('|'), 'gm');
 const SPAN = /`([^`]+)`|\*\*([^]+?)\*\*|\*(\w[^*]*)\*|!?\[([^\]]+)\]\(([^)]+)\)|\\?[^][^`*![\\]*/g;
+// The properties and tests that a guarantee cites are of no use without the source.
+const CITATION = /<sup>.*?<\/sup>|^\[\^.*|\[\^[\w-]+\]/gm;
 const TARGET = /^([\w-]+\.md)?(?:#([\w-]+))?$/;
 
 /** @param {AbortSignal} signal @returns {import('../lib/route.js').View} */
@@ -26,7 +27,7 @@ export function manualView(signal) {
     const text = page
       && await fetch(`manual/${page}`).then(it => (it.ok ? it.text() : '')).catch(() => '');
     if (wanted.aborted) return;
-    fill(element, ...(text ? blocks(text, page)
+    fill(element, ...(text ? blocks(text.replace(CITATION, ''), page)
       : [emptyState('This page is not available here', `See docs/${target} in the source.`)]));
     (document.getElementById(`manual-${anchor}`) ?? element).scrollIntoView();
   }
@@ -36,9 +37,8 @@ export function manualView(signal) {
 /** @param {string} text @param {string} page @returns {import('../lib/dom.js').Child[]} */
 function blocks(text, page) {
   return [...text.matchAll(BLOCK)].map(({ groups = {} }) => {
-    const { code, summary, hidden, level, title, rows, marker, prose } = groups;
+    const { code, level, title, rows, marker, prose } = groups;
     if (code) return h('pre', {}, code);
-    if (summary) return h('details', {}, h('summary', {}, summary), ...blocks(hidden, page));
     if (title) {
       const id = `manual-${title.toLowerCase().replace(/[^\w -]/g, '').replaceAll(' ', '-')}`;
       return h(level.length > 2 ? 'h3' : 'h2', { id }, ...spans(title, page));
