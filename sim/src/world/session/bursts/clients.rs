@@ -33,6 +33,8 @@ pub(super) struct Client {
     pub is_proxy: bool,
     /// Whether it is a proxy whose uploads may be refused, and are then repeated.
     pub repeats_calls: bool,
+    /// Whether that also holds for an upload that is evicted before its body has arrived.
+    pub may_be_evicted: bool,
     /// Whether it sends the frames of its newest call first.
     pub is_reversed: bool,
     /// The ticks in which it does nothing, and answers no probe.
@@ -80,6 +82,7 @@ impl Client {
             is_sequential: draw.percent(30),
             is_proxy: false,
             repeats_calls: false,
+            may_be_evicted: false,
             is_reversed: false,
             pause: 0..0,
             starts_per_tick: *draw.pick(&[500, usize::MAX]),
@@ -171,10 +174,11 @@ impl Scenario {
             let connections = *draw.pick(&[1, 1, 2, 8]);
             let calls = vec![Call::Put(bytes); count.div_ceil(connections)];
             let is_overloaded = is_proxy && draw.one_in(3);
-            let is_beyond_promise = bytes * count > 100_000_000 || connections > 1 || is_overloaded;
+            let may_be_evicted = is_proxy && (connections > 1 || is_overloaded);
             clients.extend((0..connections).map(|_| Client {
                 is_proxy,
-                repeats_calls: is_proxy && is_beyond_promise,
+                repeats_calls: may_be_evicted || is_proxy && bytes * count > 100_000_000,
+                may_be_evicted,
                 is_reversed: is_proxy && draw.one_in(4),
                 // Without a proxy, the same silence must not get any call refused.
                 pause: if is_proxy { 0..0 } else { 3..18 },

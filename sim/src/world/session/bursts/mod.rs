@@ -4,7 +4,8 @@
 //! server's HTTP/2 layer does. No call may be refused, evicted or timed out, all must end, and
 //! neither a bystander nor a keepalive may wait behind them. Only a proxy may have to repeat
 //! uploads: if it interleaves more bodies than the budget can hold, has several connections, or the
-//! member lags.
+//! member lags. In the first case alone, they must be refused: to wait until they are evicted as
+//! stalled would hold up the connection for seconds each time.
 //!
 //! The drill has its own clock and no replica, for which so many writes would take too long. A
 //! queue stands for the log, and is checked against the replica's limits.

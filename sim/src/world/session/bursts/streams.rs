@@ -218,7 +218,7 @@ impl Drill {
                 && let Some(id) = eviction.handle.map(|it| self.opened[it])
                 && let Some(stream) = self.streams.get(&id)
                 && matches!(stream.stage, Stage::Length | Stage::Body)
-                && self.clients[stream.client].repeats_calls
+                && self.clients[stream.client].may_be_evicted
             {
                 self.refused.push(id);
             } else {
