@@ -4,8 +4,8 @@
 //! `cargo bench -p quorate-benches --bench greedy [-- --only TEXT --mutual-tls --program PATH]`
 //!
 //! Runs each case on a new cluster, beside a well-behaved client. Exits non-zero if a case misses a
-//! target; see CONTRIBUTING.md. The benchmarks `large`, `watchers` and `catchup` are this
-//! program with another default for `--suite`.
+//! target; see CONTRIBUTING.md. The benchmarks `large`, `watchers` and `catchup` are this program
+//! with another default for `--suite`.
 #![allow(clippy::print_stdout, reason = "a bench prints")]
 
 mod anonymous;

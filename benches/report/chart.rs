@@ -42,14 +42,11 @@ impl Chart {
         let mut svg = String::new();
         self.draw(&mut svg)
             .map_err(|error| io::Error::other(error.to_string()))?;
-        let directory = settings.page.with_extension("");
+        let directory = settings.page.with_file_name("charts");
         fs::create_dir_all(&directory)?;
         fs::write(directory.join(format!("{name}.svg")), svg)?;
-        let directory = directory.file_name().unwrap_or_default().display();
-        Ok(format!(
-            "![{}]({directory}/{name}.svg)\n",
-            self.titles.join("; ")
-        ))
+        let titles = self.titles.join("; ");
+        Ok(format!("![{titles}](charts/{name}.svg)\n"))
     }
 
     fn draw(&self, svg: &mut String) -> Result<(), Box<dyn Error>> {

@@ -54,7 +54,7 @@ pub(crate) enum Section {
     Backup,
 }
 
-/// Measures quorate beside etcd, and regenerates the tables and charts of the manual
+/// Measures quorate beside etcd, and regenerates the tables and charts of benches/README.md
 #[derive(Parser)]
 pub(crate) struct Settings {
     /// Sections to regenerate [default: all]
@@ -77,7 +77,7 @@ pub(crate) struct Settings {
     /// etcd's tools/benchmark
     #[arg(long, default_value = "benchmark", value_name = "PROGRAM")]
     pub(crate) etcd_benchmark: PathBuf,
-    /// The page to update; charts go into a directory of the same name
+    /// The page to update; charts go into the directory `charts` beside it
     #[arg(long, default_value = "benches/README.md")]
     pub(crate) page: PathBuf,
     /// Runs of each workload on each server
