@@ -219,7 +219,8 @@ async fn a_server_installs_no_logger_and_no_signal_handler() {
 fn the_manual_quotes_the_crates_example() {
     let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/embedding.md");
     let manual = std::fs::read_to_string(manual).unwrap();
-    let (_, example) = manual.split_once("```rust\n").unwrap();
+    let (_, section) = manual.split_once("### In a Rust test").unwrap();
+    let (_, example) = section.split_once("```rust\n").unwrap();
     let (example, _) = example.split_once("```").unwrap();
     for line in example.lines() {
         assert!(include_str!("../src/lib.rs").contains(line), "{line}");

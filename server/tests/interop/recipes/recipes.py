@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Lints the code of docs/clients.md, runs it under faults, and checks its promises.
+"""Lints docs/examples/, runs its code under faults, and checks the promises of docs/clients.md.
 
-It also runs the Node.js program of docs/clients.md. Needs tc, go with etcd's client 3.5 in GOPATH,
-node with etcd3 in NODE_PATH, python-etcd3, ruff and mypy.
+Needs tc, go with etcd's client 3.5 in GOPATH, node with etcd3 in NODE_PATH, python-etcd3, ruff and
+mypy.
 
 The programs `main` in testdata/ use all recipes below /app/LANGUAGE/, and print JSON arrays:
 
@@ -43,15 +43,8 @@ from launcher import (
 from production import ADDRESSES, HOST_NAMES, ProductionCluster, add_hosts
 
 HERE = Path(__file__).resolve().parent
-DOCS = HERE.parents[3] / "docs"
+EXAMPLES = HERE.parents[3] / "docs/examples"
 LEASE_SECONDS = 30
-
-
-def extract(language, separator):
-    """Returns the first program, and the recipes."""
-    page = (DOCS / "clients.md").read_text()
-    first, *rest = re.findall(rf"(?s)```{language}\n(.*?)```", page)
-    return first, separator.join(rest)
 
 
 def go_commands():
@@ -61,9 +54,9 @@ def go_commands():
     # In GOPATH, only a package with this file resolves the `v3` of an import path.
     (directory / "go.mod").write_text("module example\n")
     os.environ["GOPATH"] += f":{root}"
-    for package, code in zip(["first", "recipes"], extract("go", "\n"), strict=True):
+    for package in "first", "recipes":
         (directory / package).mkdir()
-        (directory / package / "page.go").write_text(code)
+        shutil.copy(EXAMPLES / f"{package}.go", directory / package)
     equal(run("gofmt", "-d", directory).stdout, "")
     packages = {"first": "./first", "main": ".", "backlog": "./backlog"}
     run("go", "vet", "./...", cwd=directory)
@@ -75,8 +68,8 @@ def go_commands():
 def python_commands():
     directory = shutil.copytree(HERE / "testdata", new_directory() / "python")
     files = ["first.py", "recipes.py"]
-    for name, code in zip(files, extract("python", "\n\n"), strict=True):
-        (directory / name).write_text(code)
+    for name in files:
+        shutil.copy(EXAMPLES / name, directory)
     for linter in "ruff check", "mypy --strict --ignore-missing-imports":
         subprocess.run([*linter.split(), *files], cwd=directory, check=True)
     return {path.stem: [sys.executable, path] for path in directory.glob("*.py")}
@@ -150,10 +143,9 @@ def check_progress(cluster, prefix, go, python):
 
 
 def the_first_programs_print_the_greeting(server, go, python):
-    [script] = re.findall(r"(?s)```js\n(.*?)```", (DOCS / "clients.md").read_text())
     for hosts in ADDRESSES, HOST_NAMES:
         with ProductionCluster(server, hosts) as cluster:
-            for command in ["node", "--eval", script], go["first"], python["first"]:
+            for command in ["node", EXAMPLES / "first.js"], go["first"], python["first"]:
                 equal(run(*cluster.as_app, *command).stdout, "hello\n")
 
 
