@@ -53,7 +53,7 @@ SECTIONS = {
     "Process": "^process_|_version$|_build_|^quorate_(log|memory|trace)_|_certificate_",
     "Peers": "_peers?_|_peers$|_snapshot_send_|_follower_",
     "Storage": "_disk_|_wal_|_checkpoint|_table|_history_|_quota_|_live_|_db_|_backup_|_scrub_"
-    "|_value_file",
+    "|_value_(file|cache)|_cold_",
     "Requests": "^grpc_|_(http|client|duration|health|streamed|logins|denied|audit|busy|rule)_",
     "Keys, leases and watches": "_mvcc_|_store_|_lease|_lock_|_auth_|_v[23]_",
     "Raft and state": "",
@@ -152,7 +152,7 @@ def collect(program: Path) -> dict[str, dict[str, Metric]]:
 
 def render(sections: dict[str, dict[str, Metric]]) -> Iterator[str]:
     for title, metrics in sections.items():
-        yield f"\n## {title}\n\n| Metric and labels | Type | Meaning |\n|---|---|---|\n"
+        yield f"\n### {title}\n\n| Metric and labels | Type | Meaning |\n|---|---|---|\n"
         for name, metric in sorted(metrics.items()):
             labels = " `{" + ",".join(sorted(metric.labels)) + "}`" if metric.labels else ""
             yield f"| `{name}`{labels} | {metric.kind} | {metric.help} |\n"
@@ -162,6 +162,8 @@ def main() -> None:
     if len(sys.argv) < 2 or sys.argv[2:] not in ([], ["--write"]):
         sys.exit(__doc__)
     old = PAGE.read_text()
+    if MARKER not in old:
+        sys.exit(f"docs/admin-api.md lacks the line {MARKER.strip()}")
     new = old.partition(MARKER)[0] + MARKER + "".join(render(collect(Path(sys.argv[1]).resolve())))
     if sys.argv[2:]:
         PAGE.write_text(new)
