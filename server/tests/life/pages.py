@@ -9,6 +9,8 @@ must print the lines below it, and succeed unless those show a failure. In that 
   in the rest of that section.
 
 Commands that only read are repeated until they match, as an operator would repeat them.
+
+The commands that cause an incident are in faults.md. A page marks their place with a comment.
 """
 
 import re
@@ -21,6 +23,8 @@ from pathlib import Path
 from launcher import Process
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
+FAULTS = Path(__file__).with_name("faults.md")
+FAULT_MARKER = "<!-- faults.md -->"
 # The sections of production.md that lead to a cluster with users and a backup.
 SETUP = ["Install", "Create the cluster", "Add users", "Start the backup"]
 RETRY_SECONDS = 90
@@ -53,9 +57,20 @@ class Step:
 
 
 def section(page: str, heading: str, docs: Path = DOCS) -> str:
-    """The text up to the next heading. It must have a code block."""
+    """The text up to the next heading, with its faults. It must have a code block."""
     text = (docs / f"{page}.md").read_text().split(f"## {heading}\n")[1].split("\n##")[0]
     assert "```" in text, f"{page}.md has no commands below {heading}"
+    return with_faults(text, f"{page}.md: {heading}") if docs == DOCS else text
+
+
+def with_faults(text: str, title: str) -> str:
+    """Replaces the markers, in order, with the code blocks below that title in faults.md."""
+    listed = FAULTS.read_text().partition(f"\n## {title}\n")[2].split("\n## ")[0]
+    blocks = re.findall(r"(?ms)^```.*?^```$", listed)
+    # Without its fault, a runbook could pass on a healthy cluster.
+    assert text.count(FAULT_MARKER) == len(blocks), f"{title} needs one marker for each fault"
+    for block in blocks:
+        text = text.replace(FAULT_MARKER, block, 1)
     return text
 
 
