@@ -184,14 +184,6 @@ gate_health() {
     ignored_tests server it ctl::health
 }
 
-# Property X2: debug and optimized builds produce the same traces.
-gate_determinism() {
-    need_tests
-    need_optimized_simulator
-    QUORATE_OPTIMIZED_SIM=$simulator \
-        ignored_tests sim runs --exact seeds::an_optimised_build_runs_alike
-}
-
 # sweep SEEDS FIRST: QUORATE_SEEDS and QUORATE_SEED_BASE override the arguments.
 sweep() {
     local seeds=${QUORATE_SEEDS:-$1} first=${QUORATE_SEED_BASE:-$2}
@@ -205,19 +197,16 @@ gate_sweep() {
     sweep 100 1
 }
 
-# A sweep of this length also fails unless it injects every fault and reaches the coverage marks.
-gate_sweep_full() {
-    need_optimized_simulator
-    sweep 1000 1
-}
-
-# Fixed seeds of each profile, most of them run twice to compare their traces.
+# Fixed seeds of each profile, most of them run twice to compare their traces. Debug and optimized
+# builds must produce the same traces too (property X2).
 gate_profiles() {
     need_tests
-    ignored_tests sim runs --skip an_optimised_build_runs_alike
+    need_optimized_simulator
+    QUORATE_OPTIMIZED_SIM=$simulator ignored_tests sim runs
 }
 
-# It can find an old bug, so it must not hold up the landing of an unrelated change.
+# It can find an old bug, so it must not hold up the landing of an unrelated change. A sweep of this
+# length also fails unless it injects every fault and reaches the coverage marks.
 gate_fresh_seeds() {
     need_optimized_simulator
     sweep_fresh_seeds
@@ -496,21 +485,6 @@ gate_btrfs() {
     PATH=$PATH:/usr/sbin need mkfs.btrfs btrfs-progs
     need_server
     as_root timeout 600 unshare --mount server/tests/faults/btrfs.py "$quorate"
-}
-
-gate_etcdctl() {
-    need etcd etcd-server
-    need etcdctl etcd-client
-    need_server
-    isolate
-    server/tests/interop/etcdctl/compare_v2.py "$quorate"
-}
-
-gate_etcd_import() {
-    need etcd etcd-server
-    need_server
-    isolate
-    server/tests/interop/etcd/import_v2.py "$(dirname "$quorate")"
 }
 
 # Not isolated, since the script downloads the clients. No other gate opens a port beside it.

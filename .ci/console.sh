@@ -17,11 +17,15 @@ gate_lint_javascript() {
 
 gate_console() {
     need chromium chromium
+    need certutil libnss3-tools
+    need openssl openssl
     need python3 python3
     need_node_modules
     need_server
     isolate
     QUORATE_BINARY=${quorate:?} timeout 1200 npm test --silent
+    QUORATE_BINARY=$quorate timeout 600 node --test --test-reporter=spec \
+        server/tests/console/cross-site/browser.test.mjs
 }
 
 gate_console_large() {
@@ -32,18 +36,6 @@ gate_console_large() {
     isolate
     QUORATE_BINARY=${quorate:?} timeout 900 node --test --test-reporter=spec \
         server/tests/console/large/large.test.mjs
-}
-
-gate_cross_site() {
-    need chromium chromium
-    need certutil libnss3-tools
-    need openssl openssl
-    need python3 python3
-    need_node_modules
-    need_server
-    isolate
-    QUORATE_BINARY=${quorate:?} timeout 600 node --test --test-reporter=spec \
-        server/tests/console/cross-site/browser.test.mjs
 }
 
 gate_http3() {

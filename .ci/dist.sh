@@ -85,7 +85,7 @@ refuse_mixed_versions() {
 
 # Makes a release from the debug programs. Then it installs quorate from the Debian package, the
 # crates and a git URL, outside the checkout, and tries each copy.
-gate_rehearsal() {
+gate_packaging() {
     need dpkg-shlibdeps dpkg-dev
     need umoci umoci
     need curl curl

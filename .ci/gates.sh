@@ -32,8 +32,6 @@ row conformance landing servers @product $i/etcd/conformance $t/metrics.py -- ga
 row v3_differential landing servers @product $i/etcd -- gate_v3_differential
 row browser landing servers @product $t/eventsource -- gate_browser
 
-row determinism release simulator @engine -- gate_determinism
-row sweep_full release simulator @engine -- gate_sweep_full
 row profiles release simulator @engine -- gate_profiles
 row fresh_seeds release simulator @engine -- gate_fresh_seeds
 row exhaust release simulator @engine -- gate_exhaust
@@ -43,35 +41,29 @@ row dependencies release checks @rust deny.toml -- gate_dependencies
 row advisories release checks Cargo.lock deny.toml -- gate_advisories
 row oldest_rust release checks @product @engine -- gate_oldest_rust
 
-row life release servers @product docs $t/life $t/dist/sandbox.py -- gate_life
+row life release servers @product docs/{incidents,membership,production,security,standby,upgrade}.md $t/life $t/dist/sandbox.py -- gate_life
 row dist release servers @product $t/dist $i/kubernetes -- gate_dist
 row file_faults release servers @product $t/faults/files -- gate_file_faults
 row process_faults_full release servers @product @engine -- gate_process_faults_full
-row kubernetes_outages release servers @product $i/kubernetes -- gate_kubernetes_outages
-row migration release servers @product $i/etcd -- gate_migration
+row kubernetes_incidents release servers @product $i/kubernetes -- gate_kubernetes_incidents
+row migration release servers @product $i/{etcd,kubernetes} docs/move.md -- gate_migration
 row console release servers @product @runbooks $t/console 'package*.json' -- gate_console
 row v3_clients release servers @product $i/{etcdctl,libraries,bursts,patroni,coredns} -- gate_v3_clients
 row client_trouble release servers @product $i/{trouble,kubernetes} server/testing -- gate_client_trouble
-row kubernetes_runbook release servers @product $i/kubernetes -- gate_kubernetes_runbook
 row permissions release servers @product $i/etcd -- gate_permissions
 row networks release servers @product $t/faults/{networks.py,transactions} $i/openssl -- gate_networks
 row standby release servers @product $t/faults/{standby,two_sites}.py -- with_server 1200 $t/faults/standby.py
 row small_disks release servers @product @it $t/faults/small_disk.py -- gate_small_disks
 row corruption release servers @product $t/faults/corruption.py -- gate_corruption
-row monitoring release servers @product $i/prometheus -- gate_monitoring
+row monitoring release servers @product $i/{prometheus,opentelemetry} -- gate_monitoring
 row etcdctl release servers @product $i/etcdctl -- gate_etcdctl
-row etcdctl_v3 release servers @product $i/etcdctl -- gate_etcdctl_v3
-row etcd_import release servers @product $i/etcd -- gate_etcd_import
 row published_clients release servers @product $t/clients -- gate_published_clients
 row discovery release servers @product $t/domains -- gate_discovery
 row manual_examples release servers @product $t/tour docs README.md -- gate_manual_examples
-row recipes release servers @product $i/recipes docs/clients.md -- gate_recipes
-row v3_import release servers @product $i/{etcd,kubernetes} -- gate_v3_import
+row recipes release servers @product $i/recipes docs/examples -- gate_recipes
 row continuous_backup release servers @product @it -- gate_continuous_backup
 row certificate_chains release servers @product $i/etcd/chains -- gate_certificate_chains
-row cross_site release servers @product $t/console 'package*.json' -- gate_cross_site
 row http3 release servers @product $i/aioquic -- gate_http3
-row tracing release servers @product $i/opentelemetry -- gate_tracing
 row encryption release servers @product $t/faults/encryption.py docs/security.md -- gate_encryption
 
 row stress release alone @product @it -- gate_stress
@@ -81,14 +73,12 @@ row upgrade release alone @product @it @engine -- gate_upgrade
 row instructions release alone @product benches/instructions.{py,txt} -- gate_instructions
 row greedy release alone @product server/testing benches/{src,greedy} -- gate_greedy
 row move release alone @product $i/{etcd,move,kubernetes} docs/move.md -- gate_move
-row kubernetes_migration release alone @product $i/{kubernetes,etcd,move} -- gate_kubernetes_migration
 row machines_kubeadm release alone @product $t/dist docs/{kubernetes,move,backup}.md -- gate_machines_kubeadm
-row machines_systemd release alone @product docs $t/{dist,life} -- gate_machines_systemd
-row machines_systemd_257 release alone @product docs $t/dist -- gate_machines_systemd_257
-row machines_containers release alone @product $t/dist docs/installation.md -- gate_machines_containers
-row machines_docker release alone @product $t/dist docs/{installation,embedding}.md -- gate_machines_docker
-row machines_kubelet release alone @product docs $t/dist $i/kubernetes -- gate_machines_kubelet
-row rehearsal release alone @all -- gate_rehearsal
+row machines_systemd release alone @product docs/{incidents,installation,move,production,upgrade}.md $t/{dist,life} -- gate_machines_systemd
+row machines_systemd_257 release alone @product docs/{installation,move}.md $t/dist -- gate_machines_systemd_257
+row machines_containers release alone @product $t/dist docs/{installation,embedding}.md -- gate_machines_containers
+row machines_kubelet release alone @product docs/{installation,kubernetes}.md $t/dist $i/kubernetes -- gate_machines_kubelet
+row packaging release alone @all -- gate_packaging
 
 row coverage tool alone @engine .ci/coverage.py -- gate_coverage
 row corruption_full tool alone @all -- with_server 2400 $t/faults/corruption.py

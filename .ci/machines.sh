@@ -86,10 +86,6 @@ gate_machines_systemd_257() {
 gate_machines_containers() {
     need_dist_tools
     in_guest containers trixie "$container_packages"
-}
-
-gate_machines_docker() {
-    need_dist_tools
     in_guest docker trixie docker.io,docker-cli,docker-compose,curl,make
 }
 

@@ -77,15 +77,7 @@ gate_kubernetes() {
     timeout 600 "$interop/kubernetes/api.py" "$quorate" --short
 }
 
-gate_kubernetes_runbook() {
-    local PATH=$PATH
-    need_kube_apiserver
-    need_server
-    isolate
-    timeout 600 "$interop/kubernetes/runbook.py" "$quorate" --trials 2 --together 2
-}
-
-gate_kubernetes_outages() {
+gate_kubernetes_incidents() {
     local PATH=$PATH
     need ip iproute2
     need_etcd_3_5
@@ -93,6 +85,7 @@ gate_kubernetes_outages() {
     need_server
     isolate
     timeout 600 "$interop/kubernetes/outages.py" "$quorate"
+    timeout 600 "$interop/kubernetes/runbook.py" "$quorate" --trials 2 --together 2
 }
 
 need_burst_clients() {
@@ -154,7 +147,7 @@ go_sources_from_debian() {
     from_debian "$1" "$2" "${packages[@]}"
 }
 
-# Debian 12's client has other import paths than the page, and its Go is too old for Debian 13's.
+# The examples need Debian 13's client, for which Debian 12's Go is too old.
 gate_recipes() {
     local PATH=$tools/go-1.26/go/bin:$tools/go-1.26/bin:$PATH:/usr/sbin
     export CGO_ENABLED=0 GO111MODULE=off GOFLAGS='' GOPATH=$tools/go-client-3.5/usr/share/gocode
@@ -193,7 +186,7 @@ gate_client_trouble() {
     client_trouble --no-apiserver --troubles stalled-follower killed-leader
 }
 
-# The whole table of docs/clients.md.
+# The whole table of CONTRIBUTING.md#clients-under-faults.
 gate_client_trouble_full() {
     local PATH=$PATH:/usr/sbin
     need_kube_apiserver
@@ -201,11 +194,13 @@ gate_client_trouble_full() {
     client_trouble
 }
 
-gate_etcdctl_v3() {
+gate_etcdctl() {
     local PATH=$PATH
+    need_etcd_to_migrate
     need_etcd_3_5
     need_server
     isolate
+    PATH=$tools/etcd-3.4/usr/bin:$PATH "$interop/etcdctl/compare_v2.py" "$quorate"
     timeout 600 "$interop/etcdctl/compare_v3.py" "$quorate"
 }
 
@@ -216,15 +211,6 @@ gate_v3_differential() {
     need_server
     isolate
     timeout 600 "$interop/etcd/differential.py" "$quorate" --requests 4000
-}
-
-gate_v3_import() {
-    local PATH=$PATH
-    need_etcd_3_5
-    need openssl openssl
-    need_server
-    isolate
-    timeout 600 "$interop/etcd/import_v3.py" "$quorate" --short
 }
 
 need_etcd_to_migrate() {
@@ -249,11 +235,17 @@ swap_in_place() {
 }
 
 gate_migration() {
+    local PATH=$PATH
     need_etcd_to_migrate
+    need_etcd_3_5
+    need_kube_apiserver
     need_server
     isolate
     migrate
     swap_in_place --seeds 2
+    PATH=$tools/etcd-3.4/usr/bin:$PATH "$interop/etcd/import_v2.py" "$(dirname "$quorate")"
+    timeout 600 "$interop/etcd/import_v3.py" "$quorate" --short
+    timeout 600 "$interop/kubernetes/migration.py" "$quorate" --short
 }
 
 # with_old_and_new_etcd TEST ARGUMENT...: runs a test with etcd 3.4 and 3.5 at once.
@@ -266,19 +258,20 @@ with_old_and_new_etcd() {
     return "$status"
 }
 
-need_move_clients() {
-    need openssl openssl
-    need_clientv3
-    need_python 'patroni[etcd3,psycopg3]==4.1.*' 'etcd3gw==2.8.*'
-}
-
 gate_move() {
     local PATH=$PATH
     need_etcd_to_migrate
-    need_move_clients
+    need_etcd_3_5
+    need_kube_apiserver
+    need_clientv3
+    need_python 'patroni[etcd3,psycopg3]==4.1.*' 'etcd3gw==2.8.*'
     need_server
+    need_optimized quorate quoratectl
     isolate
     with_old_and_new_etcd move/run
+    # The load of these cases saturates a debug build or a busy machine, which undoes a switch.
+    timeout 600 "$interop/move/run" "$optimized/quorate" "$(command -v etcd)" \
+        --only twenty_switches_lose_and_repeat_nothing the_hold_with_few_and_many_connections
 }
 
 gate_permissions() {
@@ -287,20 +280,6 @@ gate_permissions() {
     isolate
     with_old_and_new_etcd etcd/permissions.py
     with_old_and_new_etcd etcd/access.py
-}
-
-gate_kubernetes_migration() {
-    local PATH=$PATH
-    need_move_clients
-    need_etcd_3_5
-    need_kube_apiserver
-    need_server
-    need_optimized quorate quoratectl
-    isolate
-    timeout 600 "$interop/kubernetes/migration.py" "$quorate" --short
-    # The load of these cases saturates a debug build or a busy machine, which undoes a switch.
-    timeout 600 "$interop/move/run" "$optimized/quorate" "$(command -v etcd)" \
-        --only twenty_switches_lose_and_repeat_nothing the_hold_with_few_and_many_connections
 }
 
 gate_continuous_backup() {
@@ -319,21 +298,14 @@ need_prometheus() {
 gate_monitoring() {
     local PATH=$PATH
     need_etcd_3_5
+    cached etcd-sid from_debian sid etcd-server etcd-client
     need openssl openssl
     need_prometheus
-    need_server
-    isolate
-    timeout 600 "$interop/prometheus/monitoring.py" "$quorate"
-}
-
-gate_tracing() {
-    local PATH=$PATH
-    cached etcd-sid from_debian sid etcd-server etcd-client
-    PATH=$tools/etcd-sid/usr/bin:$PATH
     need_python 'oteltest==0.*'
     need_server
     isolate
-    timeout 600 "$interop/opentelemetry/tracing.py" "$quorate"
+    timeout 600 "$interop/prometheus/monitoring.py" "$quorate"
+    PATH=$tools/etcd-sid/usr/bin:$PATH timeout 600 "$interop/opentelemetry/tracing.py" "$quorate"
 }
 
 gate_certificate_chains() {

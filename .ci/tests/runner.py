@@ -167,15 +167,14 @@ class Runs(unittest.TestCase):
         self.assertEqual(self.not_passed("release"), rest)
         self.assertEqual(self.run_gates("release"), rest)
 
-        everything = {"lint_scripts", "manual", "tests", "rehearsal"}
-        pages = {"life", "machines_systemd", "machines_systemd_257", "machines_kubelet"}
+        everything = {"lint_scripts", "manual", "tests", "packaging"}
         compiling = {"format", "test_tiers", "build", "workspace_tests", "rustdoc", "dependencies"}
         simulator = {"mutants_apply", *listed("release", "simulator")}
         without_rust = {"lint_go", "lint_javascript", "runner", "advisories"}
         kubeadm = {"machines_kubeadm"}
         edits = {
-            "docs/clients.md": everything | pages | {"manual_examples", "recipes"},
-            "docs/backup.md": everything | pages | {"manual_examples", "console"} | kubeadm,
+            "docs/clients.md": everything | {"manual_examples"},
+            "docs/backup.md": everything | {"manual_examples", "console"} | kubeadm,
             "server/tests/interop/patroni/dcs.py": everything | {"runner", "v3_clients"},
             "fuzz/src/lib.rs": everything | compiling | {"lint"},
             "server/src/lib.rs": set(release) - without_rust - simulator,
@@ -188,10 +187,10 @@ class Runs(unittest.TestCase):
             self.execute("sh", "-c", "git checkout . && git clean -fd").check_returncode()
 
     def test_an_edit_of_a_function_or_a_row_outdates_the_gates_that_reach_it(self):
-        gates = ["recipes", "tracing", "health"]
+        gates = ["recipes", "monitoring", "health"]
         edits = [
-            (".ci/v3.sh", "gate_tracing() {", "\n    # A comment.", set()),
-            (".ci/v3.sh", "gate_tracing() {", "\n    :", {"tracing"}),
+            (".ci/v3.sh", "gate_monitoring() {", "\n    # A comment.", set()),
+            (".ci/v3.sh", "gate_monitoring() {", "\n    :", {"monitoring"}),
             (".ci/v3.sh", "from_npm() {", "\n    :", {"recipes"}),
             (".ci/gates.sh", "-- gate_health", " argument", {"health"}),
             (".ci/v3.sh", "interop=server/tests/interop", "/.", set(gates)),

@@ -1,5 +1,5 @@
 //! Tests of the protection against cross-site requests, with the headers that browsers send. The
-//! `cross_site` CI gate uses a real browser.
+//! `console` CI gate uses a real browser.
 
 use crate::auth::{as_root, create_users_and_roles};
 use crate::support::client::Client;

@@ -124,7 +124,7 @@ fn check_same_hash(program: &mut Command, name: Run) -> Result<(), String> {
 
 /// X2: debug and optimized builds give the same trace.
 #[test]
-#[ignore = "needs QUORATE_OPTIMIZED_SIM; the `determinism` gate runs it"]
+#[ignore = "needs QUORATE_OPTIMIZED_SIM; the `profiles` gate runs it"]
 fn an_optimised_build_runs_alike() {
     let program = env::var_os("QUORATE_OPTIMIZED_SIM").expect("QUORATE_OPTIMIZED_SIM is set");
     for_each_run(&Vec::from_iter((1..65).map(default_run)), |name| {
