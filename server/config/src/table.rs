@@ -230,6 +230,7 @@ const CLUSTERING: &[Flag] = &[
     flag(Own, "cluster-format", "N", "6",
         "Highest cluster format to activate, from 5 up. That of the previous release keeps a \
          rollback to it possible."),
+    // Even `false` is ignored rather than refused, because etcd's sample configuration sets it.
     ignored("strict-reconfig-check", ""),
     ignored("pre-vote", ""),
 ];
@@ -416,7 +417,8 @@ const TRACING: &[Flag] = &[
     flag(Supported, "enable-distributed-tracing", "", "false",
         "Export an OpenTelemetry span for each sampled request."),
     flag(Supported, "distributed-tracing-address", "ADDRESS", "localhost:4317",
-        "The collector, which is sent OTLP over gRPC without TLS."),
+        "The collector, which is sent OTLP over gRPC. TLS is used only if \
+         OTEL_EXPORTER_OTLP_CERTIFICATE or OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE is set."),
     flag(Supported, "distributed-tracing-service-name", "NAME", "etcd",
         "The attribute service.name of the spans."),
     flag(Supported, "distributed-tracing-instance-id", "NAME", "",

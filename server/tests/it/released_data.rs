@@ -124,8 +124,8 @@ async fn check_emergency(release: &str) {
     }
 }
 
-/// Releases are named by their commits, which docs/upgrade.md lists. The directories of b0e18c17
-/// have been through a purge.
+/// Releases are named by their commits, which runtime/storage/FORMATS.md lists. The directories of
+/// b0e18c17 have been through a purge.
 async fn check_every_release(ending: &str) {
     let releases = [
         "db3e498",
