@@ -158,6 +158,22 @@ impl Scenario {
                 clients,
             };
         }
+        if draw.one_in(10) {
+            // A proxy interleaves more bodies than the budget can hold, and so deadlocks.
+            clients.push(Client {
+                is_proxy: true,
+                repeats_calls: true,
+                is_sequential: false,
+                ..Client::new(vec![Call::Put(1_400_000); 150], 10 * FAST, draw)
+            });
+            return Self {
+                budget_bytes: 128 << 20,
+                is_overloaded: false,
+                lag: Duration::ZERO,
+                round_ticks: 1,
+                clients,
+            };
+        }
         if draw.one_in(4) {
             // The bodies exceed their windows, and their copies exceed the budget.
             let (bytes, count): (usize, usize) = *draw.pick(&[
