@@ -168,7 +168,12 @@ async fn serve(
 
 async fn status(switch: &Switch<'_>, progress: &watch::Sender<Progress>) -> Findings {
     let Readiness { stores, copier, .. } = switch.readiness;
-    let (obstacles, mut found) = (switch.readiness.examine().await, Findings::default());
+    // After the finish there is no switch to obstruct, and quorate leaves the ports that we know.
+    let obstacles = match stores.phase() == Phase::Finished {
+        true => Findings::default(),
+        false => switch.readiness.examine().await,
+    };
+    let mut found = Findings::default();
     switch.describe_phase(&mut found);
     if !switch.is_settled() {
         found.fail(

@@ -252,6 +252,9 @@ def commands_keep_to_the_store_that_they_are_given(server, etcd):
 
         switches = ["etcd", "this cluster"] * 2
         equal(eventually("the end", roles), [*switches, "the move from etcd has finished"])
+        # The manual now gives quorate another port, which `move run` does not know.
+        move.quorate.stop()
+        assert "FAIL" not in move.command("status").stdout
 
 
 def an_import_names_what_it_leaves_behind(server, etcd):

@@ -125,10 +125,10 @@ fn check_space(inventory: &Inventory, limits: Limits, found: &mut Findings) {
             );
         }
         None if memory_for(live).is_none() => {
-            found.fail(
+            found.warn(
                 "quota",
-                format!("{size}, above its highest default quota"),
-                &fix,
+                format!("{size}, and its default quota is a quarter of the disk"),
+                &format!("provide enough space, or {fix}"),
             );
         }
         Some(_) | None => found.ok("quota", size),
@@ -137,12 +137,13 @@ fn check_space(inventory: &Inventory, limits: Limits, found: &mut Findings) {
     // A snapshot transfer needs a second copy of the data.
     let needed = memory_for(resident).unwrap_or(3 * resident);
     let message = format!(
-        "each member holds all data in memory, and needs {}",
+        "a member needs {} to hold all data in memory",
         byte_size(needed)
     );
+    let fix = "keep this free beside etcd. Values of 1 KiB or more can stay on disk instead";
     match Some(needed) == memory_for(0) {
         true => found.ok("memory", message),
-        false => found.warn("memory", message, "make sure that this is free beside etcd"),
+        false => found.warn("memory", message, fix),
     }
 }
 
