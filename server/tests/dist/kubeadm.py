@@ -228,9 +228,10 @@ def finish_the_move(node):
     node.wait_for_port(2379)
     move(node, inline("move", f"quoratectl --endpoints https://{ADDRESS}:2379"))
     node.sh(inline("move", "systemctl disable --now quorate-move"))
+    # Without a store for that long, the API server may have failed its probe, and be restarting.
+    check_cluster(node, expected)
     local = yaml.safe_load(manual("kubernetes", "kubeadm", 1))["etcd"]["local"]
     configure_etcd(node, local | {"dataDir": "/var/lib/quorate"})
-    check_cluster(node, expected)
     wait_for_system_pods(node)
     assert not runs_on_etcd(node)
 
