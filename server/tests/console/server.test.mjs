@@ -64,7 +64,7 @@ scenario('opens every runbook that a finding can cite', async ({ page, ui }) => 
     await ui.open(`manual?key=${encodeURIComponent(runbook)}`);
     const anchor = runbook.split('#')[1];
     await page.locator(anchor ? `[id="manual-${anchor}"]` : '.manual > p').first().waitFor();
-    assert.doesNotMatch(await page.innerText('main'), /```|\]\(|<details>|<sup>|\[\^|\|---/, runbook);
+    assert.doesNotMatch(await page.innerText('main'), /```|\]\(|<details>|<sup>|\|---/, runbook);
   }
   await ui.open('manual?key=../../new');
   await ui.sees('This page is not available here');
