@@ -90,8 +90,9 @@ fn an_invalid_plan_is_refused() {
 fn a_shrunk_plan_is_smaller_and_still_fails() {
     let (_, plan) = record("swarm:3");
     let mark = Some(Mark::RepeatedInLog);
-    let mut shrink =
-        Shrink::new(&plan, mark, Duration::from_secs(60)).expect("the run reaches the mark");
+    // It must end because nothing more can be removed, also on a busy machine.
+    let limit = Duration::from_secs(3_600);
+    let mut shrink = Shrink::new(&plan, mark, limit).expect("the run reaches the mark");
     shrink.run(|_| {});
     let plan = shrink.plan;
     let instrumentation = Instrumentation {
