@@ -93,6 +93,17 @@ impl Client {
 }
 
 impl Scenario {
+    /// A member that keeps up with its clients.
+    fn new(budget_bytes: usize, clients: Vec<Client>) -> Self {
+        Self {
+            budget_bytes,
+            is_overloaded: false,
+            lag: Duration::ZERO,
+            round_ticks: 1,
+            clients,
+        }
+    }
+
     pub(super) fn random(draw: &mut Draw) -> Self {
         let mut clients = vec![Client::new(Vec::new(), FAST, draw)];
         if draw.one_in(5) {
@@ -113,13 +124,7 @@ impl Scenario {
                 10 * FAST,
                 draw,
             ));
-            return Self {
-                budget_bytes: 2 << 30,
-                is_overloaded: false,
-                lag: Duration::ZERO,
-                round_ticks: 1,
-                clients,
-            };
+            return Self::new(2 << 30, clients);
         }
         if draw.one_in(10) {
             // The member is so overloaded that it reads less than the lowest rate that it demands.
@@ -138,13 +143,7 @@ impl Scenario {
             let calls = vec![Call::Put(bytes); count];
             let upload = |_| Client::new(calls.clone(), FAST, draw);
             clients.extend((0..40).map(upload));
-            return Self {
-                budget_bytes: 128 << 20,
-                is_overloaded: false,
-                lag: Duration::ZERO,
-                round_ticks: 1,
-                clients,
-            };
+            return Self::new(128 << 20, clients);
         }
         if draw.one_in(16) {
             // The member lacks CPU time, so that its own turns make uploads seem stalled.
@@ -166,13 +165,7 @@ impl Scenario {
                 is_sequential: false,
                 ..Client::new(vec![Call::Put(1_400_000); 150], 10 * FAST, draw)
             });
-            return Self {
-                budget_bytes: 128 << 20,
-                is_overloaded: false,
-                lag: Duration::ZERO,
-                round_ticks: 1,
-                clients,
-            };
+            return Self::new(128 << 20, clients);
         }
         if draw.one_in(4) {
             // The bodies exceed their windows, and their copies exceed the budget.
@@ -212,25 +205,13 @@ impl Scenario {
             // More calls than the limit on streams.
             let call = *draw.pick(&[Call::Put(100), Call::Put(40_000), Call::Get(60_000)]);
             clients.push(Client::new(vec![call; 4_500], 10 * FAST, draw));
-            return Self {
-                budget_bytes: 32 << 20,
-                is_overloaded: false,
-                lag: Duration::ZERO,
-                round_ticks: 1,
-                clients,
-            };
+            return Self::new(32 << 20, clients);
         }
         if draw.one_in(8) {
             // The member has memory for all bodies, but their transfer outlasts a lease.
             let (bytes, count) = *draw.pick(&[(64 << 10, 800), (200_000, 300)]);
             clients.push(Client::new(vec![Call::Put(bytes); count], SLOW, draw));
-            return Self {
-                budget_bytes: 2 << 30,
-                is_overloaded: false,
-                lag: Duration::ZERO,
-                round_ticks: 1,
-                clients,
-            };
+            return Self::new(2 << 30, clients);
         }
         for _ in 0..*draw.pick(&[1, 1, 2, 4]) {
             let (call, count, link_bytes) = *draw.pick(&[
@@ -248,13 +229,7 @@ impl Scenario {
             }
             clients.push(Client::new(calls, link_bytes, draw));
         }
-        Self {
-            // The defaults for 256 MiB, 512 MiB and 8 GiB of memory.
-            budget_bytes: *draw.pick(&[64, 128, 2_048]) << 20,
-            is_overloaded: false,
-            lag: Duration::ZERO,
-            round_ticks: 1,
-            clients,
-        }
+        // The defaults for 256 MiB, 512 MiB and 8 GiB of memory.
+        Self::new(*draw.pick(&[64, 128, 2_048]) << 20, clients)
     }
 }
