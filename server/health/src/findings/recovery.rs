@@ -277,8 +277,10 @@ fn unranked_member(survey: &Survey) -> Option<Finding> {
     let is_ranked = |url| survey.running().any(|(it, _)| it.client_urls.contains(url));
     let mut closed = survey.closed_endpoints.iter();
     let url = closed.find(|&url| !is_ranked(url))?;
-    let cause = format!("the survivors were not ranked: {url} is running, but did not report");
-    let fix = "run this again once it has started and TLS works, or stop it if it has no data";
+    // It may be down by now, since a supervisor keeps restarting a member that has no data.
+    let cause = format!("the survivors were not ranked: {url} was starting, or its TLS failed");
+    let fix = "run this again once it has started and TLS works. If it has no data, stop its \
+               service first";
     Some(Finding::unknown("recovery", cause, Advice::Wait.with(fix)))
 }
 
@@ -431,6 +433,18 @@ mod tests {
             };
             assert!(check(&survey)[0].message.contains(expected), "{expected}");
         }
+    }
+
+    #[test]
+    fn no_survivor_is_named_while_another_member_is_starting() {
+        let status = json!({ "lastTerm": 1, "lastIndex": 1, "lastVoters": ["a"] });
+        let survey = Survey {
+            reports: vec![Report::of(json!({ "id": "b" }), status, None)],
+            closed_endpoints: vec!["https://c:2379".into()],
+            ..Survey::default()
+        };
+        let message = &check(&survey)[0].message;
+        assert!(message.contains("not ranked: https://c:2379 was starting"));
     }
 
     #[test]
