@@ -188,3 +188,37 @@ fn check_users(auth: &Auth, found: &mut Findings) {
         found.warn_of_tokens();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn only_a_known_quota_fails_a_large_store() {
+        let inventory = Inventory {
+            revision: 1,
+            keys: 1_000_000,
+            live_bytes: 20 << 30,
+            orphans: 0,
+            shortest_ttl: None,
+            auth: Arc::default(),
+        };
+        for (quota, expected) in [
+            (None, "warning"),
+            (Some(8 << 30), "failure"),
+            (Some(40 << 30), "ok"),
+        ] {
+            let limits = Limits {
+                request_bytes: REQUEST_BYTES_MAX,
+                quota,
+                compacts: true,
+            };
+            let mut found = Findings::default();
+            check_space(&inventory, limits, &mut found);
+            let first = &serde_json::json!(found)["findings"][0];
+            assert_eq!([&first["check"], &first["severity"]], ["quota", expected]);
+        }
+    }
+}
