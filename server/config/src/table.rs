@@ -342,8 +342,8 @@ const SECURITY: &[Flag] = &[
     flag(Supported, "tls-max-version", "TLS1.2|TLS1.3", "TLS1.3",
         "Highest TLS version for listeners and proxies; QUIC between peers always uses 1.3."),
     flag(Supported, "auth-token", "KIND", "simple",
-        "simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE. Use extends only simple \
-         tokens; ttl=TIME sets the lifetime."),
+        "simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE. ttl=TIME sets the \
+         lifetime, which each use restarts only for a simple token."),
     flag(Supported, "auth-token-ttl", "SECONDS", "300", "Lifetime of a v3 token."),
     flag(Supported, "bcrypt-cost", "COUNT", "10",
         "Cost of hashing a new password, from 4 to 12; up to 31 counts as 12."),
