@@ -423,7 +423,7 @@ gate_corruption() {
     isolate
     local deleted='^(table|active segment|identity): (delete|truncate), (running|stopping)'
     timeout 1200 server/tests/faults/corruption.py "$quorate" \
-        "$deleted|value: flip, (stopped|purged)|emptied|lagging"
+        "$deleted|value: flip, (stopped|purged)|live value: delete, stop|emptied|lagging"
 }
 
 # QUORATE_CASES has the seeds of the orders, where 0 is the manual's.

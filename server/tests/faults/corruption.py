@@ -3,6 +3,8 @@
 
 No case may return a wrong value, report a false success, or get stuck without saying why. A member
 that was running must repair itself. One that was stopped may refuse to start, if it names the file.
+A start reads no large value, so a member without peers must instead name the keys that have lost
+theirs, and recover once they are overwritten.
 """
 
 import base64
@@ -113,6 +115,11 @@ def put(member, key, text):
     return int(member.call("kv/put", key=b64(key), value=b64(text))["header"]["revision"])
 
 
+def is_warm(member):
+    """Until then, the file has the only copy of a large value."""
+    return metric(member, "cold_keys") == 0
+
+
 def restart(member):
     equal(member.stop(signal.SIGTERM), 0)
     member.start()
@@ -140,6 +147,7 @@ def fill(member, archive=None):
         states[put(member, f"key{number % KEYS}", value(number))] = state
     # The restart writes a checkpoint, so only the last key is in the log alone.
     restart(member)
+    member.until("the values to be in memory", lambda: is_warm(member))
     states[put(member, "last", "last")] = state | {"last": "last"}
     return states
 
@@ -197,6 +205,34 @@ def await_repair(member, earlier_scrubs, must_notice):
     equal(metric(member, "value_files_corrupt"), 0)
 
 
+def overwrite_lost_values(member, states):
+    """Follows the manual if the member has started without some values. Returns their keys."""
+
+    def lost_keys():
+        return set(re.findall(r'this key is lost","key":"(\w+)"', member.output()))
+
+    member.until("the values to be read", lambda: is_warm(member) or lost_keys())
+    if not is_warm(member):
+        member.expect("a value is lost")
+        member.until("a failed probe", lambda: member.send("GET", "/readyz").status == 503)
+        ctl(member, "snapshot", "save", new_directory() / "incomplete", succeeds=False)
+    state, lost = states[max(states)], lost_keys()
+    for key, text in state.items():
+        found = member.send("POST", "/v3/kv/range", {"key": b64(key)})
+        assert ("cannot read a value" if key in lost else b64(text)) in found.text, found.text
+    for key in lost:
+        states[put(member, key, state[key])] = state
+    if lost:
+        await_value_repair(member)
+    return lost
+
+
+def await_value_repair(member):
+    """A start finds lost values only in the background, and is ready until then."""
+    member.until("a repair", lambda: metric(member, "value_file_repairs_total"), SCRUB_TIMEOUT)
+    member.until("readiness", lambda: member.send("GET", "/readyz").ok(), SCRUB_TIMEOUT)
+
+
 def corrupt_files(server, kind, fault, when):
     """`when` is "running", "stopped", or before the scrub: "busy", "purged" or "stopping"."""
     with contextlib.ExitStack() as stack:
@@ -213,6 +249,8 @@ def corrupt_files(server, kind, fault, when):
         for path in paths:
             fault(path, text)
         earlier_scrubs = scrubs_begun(member) if when in ["running", "busy"] else None
+        # One file has all values.
+        lost, loses_value_file = set(), "value" in kind and fault is not flip
         if when == "stopped":
             member.start()
             try:
@@ -222,11 +260,20 @@ def corrupt_files(server, kind, fault, when):
                 error = member.tail(3)
                 assert any(it.name in error or it.parent.name in error for it in paths), error
                 return "refused to start"
+            lost = overwrite_lost_values(member, states)
+            assert not lost or kind == "live value" or loses_value_file, lost
         elif when == "purged":
             ctl(member, "purge", "now", "--yes", "--wait=120s")
             member.stop()
             member.start()
             member.wait_ready()
+        elif when == "stopping" and loses_value_file:
+            # Memory repairs the keys, but has none of the overwritten values in their history.
+            equal(member.stop(signal.SIGTERM), 1)
+            member.expect("a value is lost")
+            member.start()
+            member.wait_ready()
+            await_value_repair(member)
         elif when == "stopping":
             restart(member)
         elif when == "running" and kind not in DISPOSABLE:
@@ -264,7 +311,7 @@ def corrupt_files(server, kind, fault, when):
         check(new, states)
         put(new, "written", "by the new member")
         assert "panicked" not in member.output() + new.output()
-    return "repaired"
+    return "overwritten" if lost else "repaired"
 
 
 def lagging_follower(server):
