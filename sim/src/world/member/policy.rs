@@ -145,7 +145,8 @@ fn lower_sizes(sizes: &mut Thresholds, lowering: &mut Lowering) {
     lowering.often(&mut sizes.orphans_per_step, &[1, 2]);
     lowering.often(&mut sizes.step_work_max, &[1, 12, 100]);
     lowering.often(&mut sizes.offer_backlog_max, &[0, 1, 4]);
-    lowering.often(&mut sizes.scans_per_index, &[0, 1]);
+    // With 0, watches in many slices would evict each other's unfinished indexes and never scan.
+    lowering.often(&mut sizes.scans_per_index, &[1, 2]);
     lowering.often(&mut sizes.matched_rows_max, &[0, 1, 3]);
     lowering.often(&mut sizes.searched_slices_max, &[1, 2, 4]);
     lowering.often(&mut sizes.absent_key_bytes_max, &[0, 300]);
