@@ -103,7 +103,7 @@ fn peak_kib(cluster: &Cluster, line: &str) -> u64 {
 #[tokio::test]
 #[cfg(target_os = "linux")]
 #[ignore = "a soak; the `stress` gate runs it"]
-async fn a_restore_holds_the_state_in_memory_only_once() {
+async fn a_restore_leaves_large_values_on_disk() {
     const KEYS: u64 = 800;
     const VALUE_KIB: u64 = 60;
     let cluster = Cluster::start(1, &[]).await;
@@ -111,27 +111,24 @@ async fn a_restore_holds_the_state_in_memory_only_once() {
         "value={}",
         "x".repeat(usize::try_from(VALUE_KIB << 10).unwrap())
     );
-    for key in 0..KEYS {
-        assert!(
-            send(
-                &cluster.addresses(),
-                "PUT",
-                &format!("/v2/keys/{key}"),
-                &body
-            )
-            .is_done()
-        );
-    }
-    Runner::start(&cluster, "--to archive").catch_up();
-    succeeds(&cluster, "backup extract file --from archive --at latest");
-    let from_file = peak_kib(&cluster, "snapshot restore file --data-dir a");
-    let from_archive = peak_kib(
-        &cluster,
-        "snapshot restore --from archive --at latest --data-dir b",
-    );
+    // The first round fills the restore's buffers, and the second doubles the data.
+    let [first, second] = [1, 2].map(|round| {
+        for key in 0..KEYS {
+            let path = format!("/v2/keys/{round}-{key}");
+            assert!(send(&cluster.addresses(), "PUT", &path, &body).is_done());
+        }
+        Runner::start(&cluster, &format!("--to archive{round}")).catch_up();
+        let archive = format!("--from archive{round} --at latest");
+        succeeds(&cluster, &format!("backup extract file{round} {archive}"));
+        [
+            format!("snapshot restore file{round} --data-dir a{round}"),
+            format!("snapshot restore {archive} --data-dir b{round}"),
+        ]
+        .map(|line| peak_kib(&cluster, &line))
+    });
     assert!(
-        from_archive < from_file + KEYS * VALUE_KIB / 2,
-        "{from_archive} and {from_file} KiB"
+        std::iter::zip(first, second).all(|(small, large)| large < small + KEYS * VALUE_KIB / 2),
+        "{first:?} and {second:?} KiB"
     );
 }
 
