@@ -115,7 +115,11 @@ class Move(contextlib.ExitStack):
     def enable_certificate_users(self):
         """root and app have no passwords. app may use all keys, but is no administrator."""
         for command in [
+            # etcd 3.5 can read a user from an earlier batch of its write buffer. If root shared a
+            # batch with app before it had its role, it would be denied at times.
             "user add root --no-password",
+            "role add root",
+            "user grant-role root root",
             "user add app --no-password",
             "role add keys",
             "role grant-permission keys readwrite --prefix ''",
