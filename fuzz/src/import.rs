@@ -82,13 +82,8 @@ fn check_backup_round_trip(header: Header, records: &[Record]) {
     if let Ok(store) = load(header.index, records.iter().cloned()) {
         assert_eq!(store.hash(), store.recompute_hash());
         let exported = backup_of(&store);
-        let records = with_restored_lease_times(records.to_vec());
-        if records.iter().any(|it| matches!(it, Record::Revision(_))) {
-            check_same_contents(&records, &exported);
-            load(header.index, exported).expect("an exported store is valid");
-        } else {
-            assert_eq!(exported, records);
-        }
+        check_same_contents(&with_restored_lease_times(records.to_vec()), &exported);
+        load(header.index, exported).expect("an exported store is valid");
     }
 }
 
@@ -112,16 +107,18 @@ fn with_restored_lease_times(mut records: Vec<Record>) -> Vec<Record> {
     records
 }
 
-/// Compares a backup that has v3 state with the export of its store. The loader accepts more than
-/// an export writes: the revision, leases and auth data anywhere, and keys in their v2 form.
+/// Compares a backup with the export of its store. The loader accepts more than an export writes:
+/// the revision, leases and auth data anywhere, and keys in their v2 form beside a revision.
 fn check_same_contents(records: &[Record], exported: &[Record]) {
     assert_eq!(exported.len(), records.len());
-    assert!(matches!(exported.first(), Some(Record::Revision(_))));
+    let is_revision = |it: &Record| matches!(it, Record::Revision(_));
+    let has_v3 = records.iter().any(is_revision);
+    assert_eq!(exported.first().is_some_and(is_revision), has_v3);
     let mut in_order = exported.iter().filter(|it| !is_system(it));
     for record in records {
         if is_system(record) {
             assert!(exported.contains(record), "{record:?} is not exported");
-        } else if let Record::Key { version, .. } = record {
+        } else if has_v3 && let Record::Key { version, .. } = record {
             let Some(found @ Record::Kv { kv, .. }) = in_order.next() else {
                 panic!("{record:?} is not exported as a v3 key");
             };
