@@ -6,7 +6,8 @@ import socket
 import sys
 
 # Below the ephemeral range, so that no outgoing connection takes a port before its server starts.
-_candidates = iter(random.sample(range(10000, 32000), 2000))
+_PORTS = range(10000, 32000)
+_candidates = iter(random.sample(_PORTS, len(_PORTS)))
 
 
 def free_port() -> int:
