@@ -20,11 +20,13 @@ use quorate_benches::cluster::Cluster;
 use quorate_benches::server::quorate_binary;
 use quorate_client::GrpcClient;
 use quorate_client::Trust;
+use quorate_harness::Wait;
 use quorate_proto as pb;
 use tempfile::TempDir;
 
 const FILE_TIME_MAX: Duration = Duration::from_secs(30);
 const EXTRA_MIB_MAX: u64 = 256;
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(300);
 const FLAGS: [&str; 2] = ["--quota-backend-bytes=68719476736", "--log-level=error"];
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -73,6 +75,9 @@ impl Bench {
 
         // Memory that the import freed could hide what a snapshot allocates.
         quorate.restart()?;
+        // The values that a member loads after its start would count as the snapshot's.
+        let is_warm = || Ok(quorate.metric("quorate_cold_keys")? < 1.0);
+        quorate.until(Wait::up_to(WARM_UP_TIMEOUT), "the values to load", is_warm)?;
         let before = quorate.reset_peak()?;
         let save = self.save(quorate.address, "from-quorate")?;
         let extra = quorate.peak()?.saturating_sub(before) >> 20;
