@@ -273,7 +273,7 @@ impl Client {
         F: Future<Output = Result<T, CallError>>,
     {
         let deadline = Instant::now() + self.settings.total_timeout;
-        let (mut backoff, mut cause) = (BACKOFF, "no endpoint responded".to_owned());
+        let (mut backoff, mut cause) = (BACKOFF, None);
         // A denied call may get one more try: authentication may have been enabled since the login.
         let mut may_log_in = self.settings.logs_in_when_denied && !self.settings.logins.is_empty();
         while let Ok(session) = timeout_at(deadline, self.session(kind)).await {
@@ -315,14 +315,18 @@ impl Client {
             if !self.retries {
                 return Err(error);
             }
-            cause = error.message;
+            // An attempt that the deadline has cut short says less than the failure before it.
+            if cause.is_none() || Instant::now() < deadline {
+                cause = Some(error.message);
+            }
             let pause = backoff.next_pause();
             if Instant::now() + pause >= deadline {
                 break;
             }
             sleep(pause).await;
         }
-        Err(CallError::timed_out(&cause))
+        let cause = cause.as_deref().unwrap_or("no endpoint responded");
+        Err(CallError::timed_out(cause))
     }
 
     async fn open_stream<R: Message + Default + 'static>(
@@ -491,5 +495,51 @@ fn for_kind(grpc: &GrpcClient, kind: Kind) -> Result<GrpcClient, CallError> {
     match kind {
         Kind::Write | Kind::Repeatable => Ok(grpc.with_metadata("hasleader", "true")?),
         Kind::Local => Ok(grpc.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::connector::Trust;
+    use crate::grpc::GrpcSettings;
+
+    const URL: &str = "http://127.0.0.1:1";
+
+    /// Returns the error of a read whose attempts fail `failures` times, and then hang.
+    async fn error_after(failures: u32) -> String {
+        let limit = Duration::from_millis(200);
+        let settings = Settings::new(Trust::default(), GrpcSettings::default(), limit);
+        let grpc = settings.connection(URL).expect("a valid URL");
+        let client = Client::new(vec![URL.to_owned()], settings);
+        // A new session after each attempt keeps the client from dialing.
+        let attempts = Cell::new(0);
+        let open_session = || {
+            client.state.try_lock().expect("no other call").session = Some(Session {
+                number: u64::from(attempts.get()),
+                endpoint: 0,
+                grpc: grpc.clone(),
+            });
+        };
+        open_session();
+        let call = client.retry::<(), _>(Kind::Repeatable, |_| async {
+            attempts.set(attempts.get() + 1);
+            open_session();
+            if attempts.get() > failures {
+                std::future::pending::<()>().await;
+            }
+            Err(CallError::new(ErrorKind::NotServing, "no leader"))
+        });
+        call.await.expect_err("no attempt succeeds").message
+    }
+
+    #[tokio::test]
+    async fn a_timeout_names_the_last_failure_that_the_deadline_did_not_cause() {
+        let silence = format!("context deadline exceeded (no response from {URL})");
+        assert_eq!(error_after(0).await, silence);
+        let refusal = "context deadline exceeded (no leader)";
+        assert_eq!(error_after(1).await, refusal);
     }
 }
