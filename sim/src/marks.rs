@@ -187,6 +187,7 @@ marks! {
     CollectedWhileSending Due "collected-while-sending" "it does so while a snapshot is being sent",
     ValuesRepaired Due "values-repaired" "a running member replaces a corrupt value file",
     StartedWithoutHistory Due "started-without-history" "a start drops history that is corrupt",
+    OpenSliceLost Due "open-slice-lost" "a member runs although its newest history is corrupt",
     PackedSliceReused Due "packed-slice-reused" "a snapshot leaves out a slice with large values",
     RejoinedUnderLoad Due "rejoined-under-load" "a slow snapshot from a small disk outlasts writes",
     SliceSkipped Due "slice-skipped" "a read skips a slice that changes only other keys",

@@ -9,6 +9,7 @@ use crate::check::limits::space::{self, WalUsage};
 use crate::check::raft::durability::{Image, check_power_loss};
 use crate::check::{Checks, Verdict, ensure};
 use crate::env::tables::Rows;
+use crate::marks::Mark;
 
 impl Checks {
     /// Records the size of the WAL that recovery found at `node_index`.
@@ -135,6 +136,7 @@ impl Checks {
     }
 
     pub(crate) fn on_open_slice_lost(&mut self, node_index: usize, store: &Store) -> Verdict {
+        self.model.marks.add(Mark::OpenSliceLost);
         self.machines[node_index].lost.observe(store);
         self.check_image(node_index, store)
     }

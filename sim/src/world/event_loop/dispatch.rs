@@ -1,6 +1,5 @@
 //! Routes each event to its handler.
 
-use quorate_core::membership::ClusterFormat;
 use quorate_core::replica::Input;
 
 use crate::check::Verdict;
@@ -163,7 +162,7 @@ impl Simulation {
         self.ctx.fault_phase_ended = Some(self.ctx.now);
         self.ctx.faults.stop();
         self.network.heal();
-        self.upgrade_all(ClusterFormat::MAX);
+        self.upgrade_all(self.nodes.versions.last);
         (0..self.nodes.len()).for_each(|node_index| self.end_faults(node_index));
         self.restore_timeouts();
         self.heal = Some(Heal::begin(&mut Cluster::new(self)));

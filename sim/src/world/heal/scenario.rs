@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use quorate_core::membership::ClusterFormat;
+
 use super::aftermath::Aftermath;
 use super::cold_values::ColdValues;
 use super::doubtful_log::DoubtfulLog;
@@ -33,6 +35,10 @@ impl Scenario {
     /// Each `plan` returns `None` if the run does not meet the scenario's preconditions.
     fn plan(cluster: &Cluster<'_>) -> Option<Self> {
         let mut draw = cluster.draw(Choice::Scenario);
+        // Only a start in the older format reads the values of history, and so can lose them.
+        if cluster.nodes.versions.last < ClusterFormat::V6 {
+            return Aftermath::plan(cluster, &mut draw).map(Self::Aftermath);
+        }
         let mut scenario = match draw.below(100) {
             0..18 => Outage::plan(cluster, &mut draw).map(Self::Outage),
             18..40 => Rollback::plan(cluster, &mut draw).map(Self::Rollback),

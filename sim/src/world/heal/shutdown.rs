@@ -14,7 +14,6 @@ use crate::check::progress::liveness::{self, Leader};
 use crate::env::file_system::Fullness;
 use crate::env::network::Direction;
 use crate::faults::kind::Fault;
-use crate::world::member::upgrade::Versions;
 
 /// Ten messages with their processing, and two syncs, each of which may wait for another.
 const LATENCY_MAX: Duration = Duration::from_millis(25);
@@ -79,7 +78,7 @@ impl Heal {
                 .check_export(all[0], process.replica.store())?;
         }
         self.check_nothing_overdue(cluster)?;
-        Versions::check_format(&cluster.roster)?;
+        cluster.nodes.versions.check_format(&cluster.roster)?;
         if self.begin_slow_link(cluster) || self.begin_prelude(cluster) {
             return Ok(());
         }

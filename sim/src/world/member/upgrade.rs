@@ -6,7 +6,8 @@
 //!
 //! Some old clusters first go from one old format to the next, one member at a time and with
 //! rollbacks. Such a *rolling upgrade* also leads from [`ClusterFormat::MIN`] to the newest format.
-//! Some runs begin with it, and in others it follows the start on old data.
+//! Some runs begin with it, and in others it follows the start on old data. Some never get there,
+//! like a cluster whose format is pinned so that it can be rolled back.
 
 use std::ops;
 
@@ -32,6 +33,8 @@ pub(in crate::world) struct Versions {
     previous: ClusterFormat,
     /// The version to which it leads. It equals `previous` if there is no rolling upgrade.
     next: ClusterFormat,
+    /// The format in which the run ends.
+    pub(in crate::world) last: ClusterFormat,
     /// Whether a node has returned from the newest format to [`ClusterFormat::MIN`].
     has_rolled_back: bool,
 }
@@ -58,7 +61,8 @@ pub(in crate::world) enum UpgradeStep {
 
 impl Versions {
     pub(in crate::world) fn new(options: &Options, node_count: usize) -> Self {
-        let (previous, next) = initial_formats(options);
+        let last = last_format(options);
+        let (previous, next) = initial_formats(options, last);
         let version = |node_index| {
             let is_initial = node_index < options.members;
             let format = if is_initial { previous } else { next };
@@ -72,6 +76,7 @@ impl Versions {
             nodes: (0..node_count).map(version).collect(),
             previous,
             next,
+            last,
             has_rolled_back: false,
         }
     }
@@ -93,7 +98,7 @@ impl Versions {
             // Waiting lets the old cluster write more data.
             _ if self.next >= ClusterFormat::MIN || draw.percent(50) => return None,
             _ => {
-                let format = *draw.pick(&[ClusterFormat::MIN, ClusterFormat::MAX]);
+                let format = *draw.pick(&[ClusterFormat::MIN, self.last]);
                 return Some(UpgradeStep::ReplaceAll(format));
             }
         };
@@ -103,7 +108,7 @@ impl Versions {
 
     /// Installs `format` on all nodes. A rolling upgrade to the newest format may follow.
     pub(in crate::world) fn install_everywhere(&mut self, format: ClusterFormat) {
-        (self.previous, self.next) = (format, ClusterFormat::MAX);
+        (self.previous, self.next) = (format, self.last);
         for version in &mut self.nodes {
             version.installed = format;
         }
@@ -121,9 +126,9 @@ impl Versions {
     }
 
     /// Once the faults have ended, all members run this version and must activate its format.
-    pub(in crate::world) fn check_format(roster: &Roster) -> Verdict {
+    pub(in crate::world) fn check_format(&self, roster: &Roster) -> Verdict {
         let active = roster.committed.format();
-        ensure(active == ClusterFormat::MAX, "P9", &roster.voters(), || {
+        ensure(active == self.last, "P9", &roster.voters(), || {
             format!("the cluster stays in format {active}")
         })
     }
@@ -187,14 +192,23 @@ impl ops::Index<usize> for Versions {
     }
 }
 
+fn last_format(options: &Options) -> ClusterFormat {
+    let mut draw = Seed::new(options.run.seed).draw(Purpose::Options, u64::MAX, 3);
+    if options.enables(Fault::UPGRADE) && options.run.has_v3 && draw.one_in(3) {
+        ClusterFormat::MIN
+    } else {
+        ClusterFormat::MAX
+    }
+}
+
 /// The versions at the start and at the end of the rolling upgrade with which a run begins.
-fn initial_formats(options: &Options) -> (ClusterFormat, ClusterFormat) {
+fn initial_formats(options: &Options, last: ClusterFormat) -> (ClusterFormat, ClusterFormat) {
     if !options.enables(Fault::UPGRADE) {
         return (ClusterFormat::MAX, ClusterFormat::MAX);
     }
     let mut draw = Seed::new(options.run.seed).draw(Purpose::Options, u64::MAX, 0);
     if draw.one_in(3) {
-        return (ClusterFormat::MIN, ClusterFormat::MAX);
+        return (ClusterFormat::MIN, last);
     }
     // There is none from format 1, because a real member of that format decodes no membership
     // message, and the replica sends those to any peer.
