@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the peak memory of three members whose data is near their default quota.
+"""Measures the peak memory of three members whose data nearly fills their memory.
 
 The members are shown a machine of the given size, and nothing enforces it. Once they are filled,
 clients overwrite random keys at full speed, while another lists all keys at an old revision. A
@@ -33,6 +33,8 @@ APPLIED = "etcd_server_proposals_applied_total"
 SNAPSHOTS = "etcd_network_snapshot_send_success"
 TIMEOUT = 1800
 PEAK_SHARE_MAX = 450 / 512
+# The live data that stays wholly in memory, up to 4 GiB: see "Sizing memory" in docs/guarantees.md.
+DATA_SHARE = 0.3
 # How old the revision of a list is when it begins.
 LIST_AGE_SECONDS = 5
 
@@ -44,11 +46,10 @@ def metric(member: Member, name: str) -> float:
     return sum(float(line.split()[-1]) for line in series)
 
 
-def fill(leader: Member, value_bytes: int, percent: float) -> int:
+def fill(leader: Member, value_bytes: int, wanted: float) -> int:
     """Writes the keys that `quoratectl bench` uses, and returns their number."""
-    wanted = metric(leader, "etcd_server_quota_backend_bytes") * percent / 100
     key_bytes = len(f"{PREFIX}/100000") + value_bytes + 128
-    # Small keys reach the limit on their memory before the quota.
+    # Small keys reach the limit on their memory first.
     count = int(min(wanted / key_bytes, wanted * 9 / 8 / (key_bytes + 96)))
     value = b64("v" * value_bytes)
 
@@ -117,7 +118,8 @@ def measure(cluster: Cluster, value_bytes: int, percent: float) -> tuple[int, bo
     leader = cluster.leader()
     members = sorted(cluster.members, key=lambda it: it is not leader)
     ctl = [str(Path(cluster.binary).with_name("quoratectl")), f"--endpoints={leader.url}"]
-    keys = fill(leader, value_bytes, percent)
+    memory = metric(leader, "quorate_memory_limit_bytes")
+    keys = fill(leader, value_bytes, memory * DATA_SHARE * percent / 100)
     needed = int(metric(leader, "quorate_memory_needed_bytes")) >> 20
     print(f"{keys} keys with values of {value_bytes} bytes, estimated at {needed} MiB")
     report("filled", members)
@@ -142,7 +144,7 @@ def measure(cluster: Cluster, value_bytes: int, percent: float) -> tuple[int, bo
 def main() -> None:
     parser = argument_parser(__doc__)
     parser.add_argument("--memory", type=int, default=512, help="of each member, in MiB")
-    parser.add_argument("--percent", type=float, default=95, help="of what a member accepts")
+    parser.add_argument("--percent", type=float, default=95, help="of what stays in memory")
     parser.add_argument("--value-sizes", type=int, nargs="+", default=[4096, 32])
     options = parser.parse_args()
     enter_namespaces()
