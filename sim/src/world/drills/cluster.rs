@@ -55,6 +55,8 @@ fn policy(config: &Config) -> Policy {
     let limits = &mut policy.thresholds;
     (limits.step_work_max, limits.offer_backlog_max) = (128, 1_024);
     (limits.matched_rows_max, limits.inline_history_units) = (4, 4);
+    // With production's batch, the bound of a step would exceed the work of a whole greedy load.
+    limits.value_batch_max = 8;
     policy
 }
 

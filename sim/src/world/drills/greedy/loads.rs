@@ -18,6 +18,8 @@ const STREAM: u64 = 1;
 pub(super) enum Load {
     HotKey(Api),
     DeleteWatchedKeys(Api),
+    /// One key fewer than a v3 delete needs to detach its range, so that it removes each in turn.
+    DeleteKeyByKey,
     ResumeWatches(Api),
     CloseStream,
     Writes,
@@ -33,11 +35,12 @@ pub(super) enum Api {
     V3,
 }
 
-pub(super) const LOADS: [Load; 12] = [
+pub(super) const LOADS: [Load; 13] = [
     Load::HotKey(Api::V2),
     Load::HotKey(Api::V3),
     Load::DeleteWatchedKeys(Api::V2),
     Load::DeleteWatchedKeys(Api::V3),
+    Load::DeleteKeyByKey,
     Load::ResumeWatches(Api::V2),
     Load::ResumeWatches(Api::V3),
     Load::CloseStream,
@@ -82,6 +85,13 @@ impl Load {
                     Api::V3 => script.add_calls(None, [Request::Kv(make::v3_delete(all_keys()))]),
                 }
                 script.events = SIZE;
+            }
+            Self::DeleteKeyByKey => {
+                script.add_puts(0);
+                script.add_watches(Api::V3, false, key);
+                let all_but_first = KeyRange::new(b"/k/a/1", b"/k0");
+                script.add_calls(None, [Request::Kv(make::v3_delete(all_but_first))]);
+                script.events = SIZE - 1;
             }
             Self::ResumeWatches(api) => {
                 script.add_puts(0);
